@@ -214,7 +214,8 @@ class Replica(Host):
             return
         version, members = self._manager.version.step, self._manager.members()
         done = self.update.get("done", version)
-        self.note("commit", step=done - 1, version=version - 1, members=members, **self.update)
+        place = {"step": done - 1, "version": version - 1, "quorum": self._manager.version.epoch}
+        self.note("commit", **place, members=members, **self.update)
         self.follow_plan(done, members)
 
     def follow_plan(self, done: int, members: tuple[str, ...]) -> None:

@@ -14,6 +14,7 @@ import re
 from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import cycle, groupby, pairwise
+from operator import itemgetter
 from pathlib import Path
 
 from tests.generated import render
@@ -178,7 +179,10 @@ def _since_total_loss(job: Job) -> list[Process]:
 
 
 def _committed(job: Job) -> list[Step]:
-    """Return the steps of the final model. After a total loss, a step's last commit counts."""
+    """Return the steps of the final model. If a step has several commits, the latest quorum's last counts.
+
+    A replica that thaws may still receive the ballots of a vote that its peers have since repeated (I4).
+    """
     spec, steps = job.spec, []
     votes = [(note, process) for process in job.processes for note in process.notes("vote")]
     votes.sort(key=lambda pair: pair[0]["time"])
@@ -186,9 +190,8 @@ def _committed(job: Job) -> list[Step]:
     _require(commits, "steps: the job has committed no step")
     final = [note for process in _since_total_loss(job) for note in process.notes("commit")]
     for number in range(max(note["step"] for note in final or commits) + 1):
-        last = max(
-            (note for note in commits if note["step"] == number), key=lambda n: n["time"], default=None
-        )
+        found = (note for note in commits if note["step"] == number)
+        last = max(found, key=itemgetter("quorum", "time"), default=None)
         _require(last, f"steps: no replica has committed step {number}")
         step = _step_of(spec, last, votes)
         if (members := last.get("first_members", last["members"])) != last["members"]:
