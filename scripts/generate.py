@@ -170,7 +170,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
     with ThreadPoolExecutor(arguments.workers) as pool:
         list(pool.map(try_spec, specs))
         # A job may end before a fault, so further rows get the pairs that have not counted.
-        for attempt in range(1, 4) if wants_all_pairs and not counts["failed"] else ():
+        for attempt in range(1, 7) if wants_all_pairs and not counts["failed"] else ():
             rows = array.cover(array.missing(verdicts), arguments.start + attempt)
             specs = {f"extra-{attempt}-{number}": spec for number, spec in enumerate(rows)}
             list(pool.map(try_spec, specs))
