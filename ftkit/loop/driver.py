@@ -202,7 +202,7 @@ class Loops(Feature):
                 if script.has_tail_mark:
                     logger.warning(_REPEATS_END, script.epoch)
                 self._writer.choose()
-                self.epoch_loaders.begin_epoch()
+                self.epoch_loaders.begin_epoch(self._state.drawn_by_heads)
                 before = script.num_commits
                 with ExitStack() as body:
                     if script.stage > Stage.HEAD:  # The head may go on after it has looked at a batch.

@@ -6,7 +6,7 @@ gets its position when the script first trains on it, and the order of these fir
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from zlib import crc32
@@ -35,16 +35,18 @@ class EpochLoaders:
         """The loaders' features that take part in the steps of `_period`, which is an epoch and a quorum."""
         self._period: object = None
 
-    def begin_epoch(self) -> None:
+    def begin_epoch(self, followed: Container[str]) -> None:
         """Forget the loaders, but not their positions if the job's epoch has already begun.
 
         A new loader takes its seed from the global generators. These get new seeds if the script has missed
-        epochs, because a restarted process would otherwise shuffle as in the job's first epochs again.
+        epochs, because a restarted process would otherwise shuffle as in the job's first epochs again. The
+        generators in `followed` keep their states, because they are in the job's epoch already.
         """
         epoch = self._script.epoch
         if self.were_used and epoch > self._next_epoch:
-            for generator in find_generators({}, lambda: None).values():
-                generator.seed(generator.hash(crc32(b"%d" % epoch)))
+            for name, generator in find_generators({}, lambda: None).items():
+                if name not in followed:
+                    generator.seed(generator.hash(crc32(b"%d" % epoch)))
         self._next_epoch = epoch + 1
         self._received = self.state_dict()
         self.in_use = {}

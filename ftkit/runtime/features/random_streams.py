@@ -73,6 +73,7 @@ class RandomStreams(Feature):
         state.rewind.before_mark = self._begin_tail
         state.before_save.append(self._remember)  # Every load follows a save.
         state.replaying = self.replaying
+        state.drawn_by_heads = self._before_head.keys()
 
     @property
     def owner(self) -> str:

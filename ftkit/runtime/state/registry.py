@@ -9,7 +9,7 @@ import hashlib
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from types import MethodType
 from typing import Any
@@ -121,6 +121,8 @@ class StateRegistry:
         """A function that returns the parameters that the next digest omits; see `FrozenSums`."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
+        self.drawn_by_heads: Container[str] = ()
+        """The names of the generators from which the epochs' heads draw. A heal moves those to its epoch."""
         self.postpones_save: Callable[[], bool] = lambda: False
         """Returns whether a framework could not resume from the state as it is now."""
         self.before_save: list[Callable[[], None]] = []

@@ -87,6 +87,14 @@ def test_a_replica_that_thaws_as_it_begins_a_step_carries_no_step_into_the_next_
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_a_joiner_that_renews_its_loader_draws_the_numbers_of_the_jobs_next_head():
+    """The victim dies before the generators are first compared, and returns between two epochs."""
+    shape = Shape(loader="renewed", body="accumulate", batches=6, absence=9)
+    try_points("--shape", shape, "--point", 2, "--fault", "restart")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("bug", "shape", "fault", "point", "kind"),
     [
