@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 WIDTH, DEPTH = 256, 8
 STATE = 2 * 4 * WIDTH * WIDTH * DEPTH
-STEPS, CRASH_AT = 7, 6
-"""Snapshots begin after the steps 1 and 4, because each stage takes one step."""
+STEPS, CRASH_AT = 8, 7
+"""Snapshots begin after the steps 2 and 5, because step 1 is stored and each stage takes one step."""
 
 
 def train(place, settings, folder, hosts, crash_at=None, quirk=""):
@@ -52,7 +52,7 @@ def train(place, settings, folder, hosts, crash_at=None, quirk=""):
             steps.append(step)
             checkpoints = m._engine.checkpoints
             checkpoints._saver.wait(60)
-            if checkpoints.snapshots._thread.is_alive() and (quirk, step) != ("one error", 1):
+            if checkpoints.snapshots._thread.is_alive() and (quirk, step) != ("one error", 2):
                 checkpoints.snapshots._thread.join(60)
             if step == crash_at:
                 torch.distributed.barrier()
@@ -81,7 +81,7 @@ def test_each_host_holds_the_state_once_and_each_rank_resumes_its_own_dropout(gr
     files = sum(file.stat().st_size for file in (tmp_path / "a").rglob("*.safetensors"))
     assert files / STATE == pytest.approx(4, abs=0.2)
     shutil.rmtree(tmp_path / "a")
-    assert {rank[:2] for rank in group.run(train, tmp_path, "aab")} == {(4, expected)}
+    assert {rank[:2] for rank in group.run(train, tmp_path, "aab")} == {(5, expected)}
 
 
 @pytest.mark.parametrize(
@@ -97,15 +97,15 @@ def test_the_ranks_find_their_parts_on_any_host(group, expected, before, quirk, 
     """In version 0.4.0, each rank wrote a whole part, which did not list its writers."""
     group.run(train, tmp_path, before, CRASH_AT, quirk)
     if quirk == "damage":
-        (shard,) = tmp_path.glob("a/*/*-4/0/*/*writer1*.safetensors")
+        (shard,) = tmp_path.glob("a/*/*-5/0/*/*writer1*.safetensors")
         shard.write_bytes(shard.read_bytes()[:-8] + b"damaged!")
-    assert {rank[:2] for rank in group.run(train, tmp_path, after)} == {(4, expected)}
+    assert {rank[:2] for rank in group.run(train, tmp_path, after)} == {(5, expected)}
 
 
 @pytest.mark.extended
 def test_a_start_counts_once_although_several_ranks_load_the_part(group, tmp_path):
     group.run(train, tmp_path, "aaa", CRASH_AT)
-    assert [group.run(train, tmp_path, "aaa", 4)[0][0] for _ in range(3)] == [4, 4, 1]
+    assert [group.run(train, tmp_path, "aaa", 5)[0][0] for _ in range(3)] == [5, 5, 2]
 
 
 def test_no_rank_copies_its_state_if_one_lacks_the_room(group, expected, tmp_path):
@@ -115,4 +115,4 @@ def test_no_rank_copies_its_state_if_one_lacks_the_room(group, expected, tmp_pat
 @pytest.mark.extended
 def test_the_first_writer_does_not_wait_for_a_rank_that_has_failed(group, expected, tmp_path):
     group.run(train, tmp_path, "aaa", CRASH_AT, "one error")
-    assert {rank[:2] for rank in group.run(train, tmp_path, "aaa")} == {(4, expected)}
+    assert {rank[:2] for rank in group.run(train, tmp_path, "aaa")} == {(5, expected)}
