@@ -11,6 +11,7 @@ import random
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -35,6 +36,7 @@ from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.lab.port.variables import script_variables
 from ftkit.lab.port.wrappers import Wrappers
 from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.generators import RandomGenerator
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
 
@@ -46,6 +48,8 @@ COLLECTIVES = [
 """The names of torch's collectives that combine the values of all ranks."""
 _LOGGED = 8
 """How many numbers a collective may combine only for a log."""
+_IS_OWN_SEED = ContextVar("is_own_seed", default=False)
+"""Whether ftkit or the check is seeding a generator. For NumPy, they call the same function as a script."""
 
 
 class Recorder:
@@ -87,6 +91,7 @@ class Recorder:
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
+        surround(RandomGenerator, "seed", _mark_own_seed)
         if self.plan.kind is not Kind.ABSENCE:
             GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
             control_loaders(self._on_batch)
@@ -130,7 +135,7 @@ class Recorder:
         """Let the reference draw the port's batches. The seeds before the optimizer are for the model."""
         result = original(*args, **kwargs)
         self._has_optimizer |= original.__name__ == "__init__"
-        if self._has_optimizer and not self.update.batch:
+        if self._has_optimizer and not (self.update.batch or _IS_OWN_SEED.get()):
             self._seed()
         return result
 
@@ -139,7 +144,8 @@ class Recorder:
 
         def record(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             original(*args, **kwargs)
-            self._seeded[module] = get_state() if original.__name__ == "seed" else None
+            if not _IS_OWN_SEED.get():
+                self._seeded[module] = get_state() if original.__name__ == "seed" else None
 
         for name in ("seed", setter):
             surround(module, name, record)
@@ -267,6 +273,14 @@ def samples_of(batch: object) -> list[int]:
     """Return a hash of each row of a batch."""
     columns = (one.cpu() for one in plain_tensors(tensors_in(batch)) if one.ndim)
     return [hash(tuple(map(_hash, row))) for row in zip(*columns, strict=False)]
+
+
+def _mark_own_seed(original: Callable[..., None], generator: RandomGenerator, seed: int) -> None:
+    token = _IS_OWN_SEED.set(True)
+    try:
+        original(generator, seed)
+    finally:
+        _IS_OWN_SEED.reset(token)
 
 
 def _are_positions(layer: torch.nn.Module, tensor: torch.Tensor) -> bool:
