@@ -118,3 +118,4 @@ def test_a_script_that_keeps_torch_distributed_equals_torchrun_through_a_restart
     assert "dist.init_process_group" in port.source
     result = check(port, tmp_path, "--groups", "1", "--nproc-per-group", "2")
     assert grade(port, result) == "passed", result
+    assert "identical batches" not in (tmp_path / "output.jsonl").read_text()

@@ -65,6 +65,7 @@ def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path,
     assert ("lost replica: the survivors have trained on" in output) == ("steps" not in variant)
     assert "total loss: the rates, batches, gradients, state and hidden EMAs, exactly" in output
     assert "a survivor as the writer at the end" in output
+    assert "identical batches" not in output
     assert not [*tmp_path.iterdir()]
 
 
