@@ -54,7 +54,9 @@ assert len(drawn) == 2
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
 @pytest.mark.parametrize("script", [REPLAY, BORROW], ids=["replay", "borrow"])
 def test_ftkits_own_seeds_do_not_count_as_the_scripts(script, tmp_path):
     """The reference would recurse forever, and replicas with different seeds would get equal batches."""
-    subprocess.run([sys.executable, "-c", SETUP + script], cwd=tmp_path, check=True)
+    (tmp_path / "script.py").write_text(SETUP + script)
+    subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True)

@@ -11,7 +11,6 @@ import random
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -36,7 +35,6 @@ from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.lab.port.variables import script_variables
 from ftkit.lab.port.wrappers import Wrappers
 from ftkit.runtime.state.digest import plain_tensors
-from ftkit.runtime.state.generators import RandomGenerator
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
 
@@ -48,8 +46,6 @@ COLLECTIVES = [
 """The names of torch's collectives that combine the values of all ranks."""
 _LOGGED = 8
 """How many numbers a collective may combine only for a log."""
-_IS_OWN_SEED = ContextVar("is_own_seed", default=False)
-"""Whether ftkit or the check is seeding a generator. For NumPy, they call the same function as a script."""
 
 
 class Recorder:
@@ -91,7 +87,6 @@ class Recorder:
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
-        surround(RandomGenerator, "seed", _mark_own_seed)
         if self.plan.kind is not Kind.ABSENCE:
             GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
             control_loaders(self._on_batch)
@@ -135,7 +130,7 @@ class Recorder:
         """Let the reference draw the port's batches. The seeds before the optimizer are for the model."""
         result = original(*args, **kwargs)
         self._has_optimizer |= original.__name__ == "__init__"
-        if self._has_optimizer and not (self.update.batch or _IS_OWN_SEED.get()):
+        if self._has_optimizer and not self.update.batch:
             self._seed()
         return result
 
@@ -144,8 +139,7 @@ class Recorder:
 
         def record(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             original(*args, **kwargs)
-            if not _IS_OWN_SEED.get():
-                self._seeded[module] = get_state() if original.__name__ == "seed" else None
+            self._seeded[module] = get_state() if original.__name__ == "seed" else None
 
         for name in ("seed", setter):
             surround(module, name, record)
@@ -273,14 +267,6 @@ def samples_of(batch: object) -> list[int]:
     """Return a hash of each row of a batch."""
     columns = (one.cpu() for one in plain_tensors(tensors_in(batch)) if one.ndim)
     return [hash(tuple(map(_hash, row))) for row in zip(*columns, strict=False)]
-
-
-def _mark_own_seed(original: Callable[..., None], generator: RandomGenerator, seed: int) -> None:
-    token = _IS_OWN_SEED.set(True)
-    try:
-        original(generator, seed)
-    finally:
-        _IS_OWN_SEED.reset(token)
 
 
 def _are_positions(layer: torch.nn.Module, tensor: torch.Tensor) -> bool:

@@ -18,6 +18,8 @@ import torch
 
 AnyGenerator: TypeAlias = torch.Generator | random.Random | np.random.RandomState | np.random.Generator
 
+_seed_numpy = np.random.seed
+"""The port check replaces `np.random.seed` to follow the script's seeds, and must not see those of ftkit."""
 _ENCODER = msgspec.json.Encoder(enc_hook=np.ndarray.tobytes)
 _tuple_as_text = lru_cache(maxsize=8)(json.dumps)
 """The state of Python's generator is read several times for each change, and encoding it is slow."""
@@ -78,7 +80,7 @@ class RandomGenerator:
         elif isinstance(generator, np.random.Generator):
             generator.bit_generator.state = type(generator.bit_generator)(seed).state
         elif generator is getattr(np.random.get_state, "__self__", None):
-            np.random.seed(seed)  # Unlike the method, this also works after `set_bit_generator`.
+            _seed_numpy(seed)  # Unlike the method, this also works after `set_bit_generator`.
         else:
             generator.seed(seed)
 
