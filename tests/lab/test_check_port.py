@@ -147,6 +147,7 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     assert code == 1
     assert output.count("usual fix") == 1
     assert Path(found[1]).is_file()
+    assert "train on identical batches" in output or mistake != "steps same-seed"
 
 
 LOOP_MISTAKES = {

@@ -66,6 +66,7 @@ from ftkit.manager import (
 )
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.batch_check import IDENTICAL_BATCHES
 from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.telemetry import TimelineEvent
 from ftkit.telemetry.logs import plain
@@ -75,6 +76,8 @@ _ADAPTERS = ("transformers", "accelerate", "lightning/fabric", "lightning")
 _STAY = 3
 """How many updates a restarted replica makes before it leaves for good, if the job is long enough."""
 _LONGEST_PAUSE_S = 4.0
+_RECOVERIES = (Kind.KILL, Kind.LOSS, Kind.AWAY)
+"""The runs that have both a fault and the check's seeds."""
 
 
 class Probe(Recorder, Feature):
@@ -119,7 +122,7 @@ class Probe(Recorder, Feature):
             watch_loops(self)
             watch_calls(self)
             watch_queues(self)
-        if self.plan.kind in (Kind.KILL, Kind.LOSS, Kind.AWAY):
+        if self.plan.kind in _RECOVERIES:
             surround(Pool, "ready", _finish_replays)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
@@ -155,8 +158,13 @@ class Probe(Recorder, Feature):
     def _warn(
         self, original: Callable[..., None], logger: logging.Logger, msg: Any, *args: Any, **kwargs: Any
     ) -> None:
-        """Record a warning of ftkit, even if the script has turned the logs off."""
-        if logger.name.startswith("ftkit."):
+        """Record a warning of ftkit, even if the script has turned the logs off.
+
+        After the first update, the check gives all processes the same seeds. Random batches are therefore
+        identical after a fault, which is not the script's mistake.
+        """
+        is_caused = self.plan.kind in _RECOVERIES and any(arg is IDENTICAL_BATCHES for arg in args)
+        if logger.name.startswith("ftkit.") and not is_caused:
             with self._log.with_suffix(".warnings").open("a") as file:
                 file.write(plain(msg % args if args else str(msg)) + "\n")
         original(logger, msg, *args, **kwargs)

@@ -46,8 +46,6 @@ _EXPECTED = re.compile(
     "resumed at step|still waiting|the checkpoint was written at|the script's setup has waited"
 )
 """The warnings that the check's own faults cause."""
-_IDENTICAL = "train on identical batches"
-"""The check's equal seeds cause this warning after a fault, except in the run with the script's own seeds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -213,11 +211,9 @@ class Check:
             stack.callback(_stop, command, folder)
             run.error = self._follow(run, command, folder)
         run.signals = {path.name for path in folder.iterdir()}
-        has_equal_seeds = plan.kind in (Kind.KILL, Kind.LOSS, Kind.AWAY)
         for path in sorted(folder.glob("*.warnings")):
             for line in filterfalse(_EXPECTED.match, path.read_text().splitlines()):
-                if not (has_equal_seeds and _IDENTICAL in line):
-                    run.warnings.setdefault(NUMBER.sub("", line), line)
+                run.warnings.setdefault(NUMBER.sub("", line), line)
         if plan.is_strict and _NO_KERNEL.search(run.error):
             return self._run(replace(plan, is_strict=False), variables, **forced)
         return run

@@ -40,7 +40,7 @@ _SAMPLE = 1 << 18
 _DEPTH = 4
 """How deeply tensors may be nested in the arguments of a model."""
 
-_IDENTICAL = (
+IDENTICAL_BATCHES = (
     "this replica and another one train on identical batches, so one of them is wasted. The likely "
     "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
     "every replica. Let ftkit divide the data, or give each replica its own seed; see docs/porting.md"
@@ -87,7 +87,7 @@ class BatchCheck(Feature):
         """The hash of the current step's inputs, or 0 if there were none."""
         self._copies: deque[HostCopy] = deque()
         """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
-        self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
+        self._identical, self._repeated = _Evidence(IDENTICAL_BATCHES), _Evidence(_REPEATED)
 
     def save_entries(self) -> Mapping[str, object]:
         """Return the hashes of the checked batches."""
