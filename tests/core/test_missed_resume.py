@@ -5,19 +5,15 @@ from hypothesis import strategies as st
 
 from ftkit.core.checkpoints import has_missed_resume
 from ftkit.core.heal_plan import plan
-from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
+from ftkit.core.model import BROKEN, FRESH, Version
+from tests.core.test_quorum import quorum
 
 LOADED = Version(8, 100)
 
 
-def quorum(*versions, after=0):
-    members = tuple(QuorumMember(f"r{rank}", "1", version) for rank, version in enumerate(versions))
-    return Quorum(id=9, members=members, after=after)
-
-
 def gives_way(*versions, after=0):
     """The first member is the newcomer."""
-    formed = quorum(*versions, after=after)
+    formed = quorum(9, {f"r{rank}": version for rank, version in enumerate(versions)}, after=after)
     return has_missed_resume(formed, plan(formed, "r0"))
 
 
