@@ -130,7 +130,7 @@ def test_each_fault_is_one_row_with_the_right_host_and_changes_no_weight(
         for fault in rng.sample(FAULTS * (NUM_FAULTS // len(FAULTS)), NUM_FAULTS):
             rank = rng.randrange(NODES * NPROC)
             host = cluster.steps(rank)[-1][0]
-            truth.append((fault, "" if fault == "hang" else host))  # Nobody can tell which rank hangs.
+            truth.append((fault, host))
             pids = [] if fault in IN_A_RANK else descendants(cluster.hosts[host].pid)[1:]
             if fault in IN_A_RANK:
                 cluster.write(f"fault-{rank}", f"os.remove('fault-{rank}'); {IN_A_RANK[fault]}")
