@@ -29,7 +29,7 @@ def report(step, num_replicas):
 
 def parts():
     model = torch.nn.Linear(1, 1)
-    loader = DataLoader(torch.rand(2 * STEPS_PER_EPOCH, 1), shuffle=True)
+    loader = DataLoader(torch.linspace(0, 1, 2 * STEPS_PER_EPOCH).unsqueeze(1), shuffle=True)
     return model, torch.optim.SGD(model.parameters(), 0.01), loader
 
 
