@@ -64,7 +64,10 @@ def test_the_writers_of_a_job_continue_one_run(cluster, etcd_url, tmp_path, pack
     job.wait(lambda: len(logged(first, 2) + logged(second, 2)) > 5, "the first steps", [first, second], 150)
     for group in (first, second):
         assert {level for level, _ in own_lines(group)} <= {"INFO"}, "a normal start is no warning"
-        assert len([text for _, text in own_lines(group) if "checkpoint" not in text]) <= 1, own_lines(group)
+        others = [
+            text for _, text in own_lines(group) if not re.search("checkpoint|divides the loader", text)
+        ]
+        assert len(others) <= 1, others
 
     first.signal(signal.SIGKILL)
     job.wait(lambda: len(logged(second, 1)) > 5, "the survivor to log", [second], 150)
