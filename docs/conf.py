@@ -74,6 +74,16 @@ SECURITY
 CHANGELOG
 ```
 ```{toctree}
+:caption: Earlier releases
+:hidden:
+changelog/0.6.0
+changelog/0.5.0
+changelog/0.4.0
+changelog/0.3.0
+changelog/0.2.0
+changelog/0.1.0
+```
+```{toctree}
 :caption: Development
 :hidden:
 CONTRIBUTING
@@ -94,7 +104,7 @@ docs/internals/process
 project = "ftkit"
 copyright = "The ftkit developers"
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/internals/*.md", "docs/*.rst"]
+include_patterns = ["*.md", "changelog/*.md", "docs/*.md", "docs/internals/*.md", "docs/*.rst"]
 exclude_patterns = [".*", "build", "dist", "ftkit-demo*"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinxcontrib.mermaid"]

@@ -28,7 +28,7 @@ SETTINGS = ROOT / "docs/settings.md"
 CHECKPOINTS = ROOT / "docs/checkpoints.md"
 DOCUMENTS = sorted(
     path
-    for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
+    for path in [*ROOT.glob("*.md"), *ROOT.glob("changelog/*.md"), *(ROOT / "docs").rglob("*.md")]
     if "ftkit-demo" not in path.as_posix()
 )
 RECIPES = sorted(
@@ -136,7 +136,8 @@ def test_the_reference_lists_every_event_kind():
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_an_index_links_to_each_page(path):
-    index = ROOT / "ARCHITECTURE.md" if path.parent.name == "internals" else README
+    indexes = {"internals": ROOT / "ARCHITECTURE.md", "changelog": ROOT / "CHANGELOG.md"}
+    index = indexes.get(path.parent.name, README)
     assert path == README or f"({path.relative_to(ROOT).as_posix()})" in index.read_text(encoding="utf-8")
 
 
