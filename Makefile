@@ -1,22 +1,32 @@
 # The targets work in a fresh clone. The first one that you run creates the virtual environment.
 #
-#   make quick   lint, types, the fast unit tests, fresh seeds, and one whole job for each main path
-#   make quick-with  the same tests with TORCH=2.15.0 and no other pin, in a separate environment
-#   make test    run the unit tests         make demo    watch a job survive the loss of a replica
-#   make check   lint, types and tests      make clean   remove the environments and build output
-#   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
+#   make demo          watch a job survive the loss of a replica
+#   make quick         run lint, types, the fast unit tests, fresh seeds, and one whole job for each main path
+#   make check         run lint, types, and all unit and slow tests
+#
+# Parts of the tests:
+#   make test          run the unit tests
+#   make share         run what CI runs after `make quick`: the other unit tests, and the whole jobs that SAMPLE chooses
+#   make sample        run five minutes of the extended and long tests, chosen by SAMPLE (default: the commit's hash)
+#   make timing        run the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
+#
+# Long tests:
+#   make check-all     run the check, the tests that install packages or repeat a scenario, and `make timing`
 #   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
-#   make share   what CI runs after `make quick`: the other unit tests, and the whole jobs that SAMPLE chooses
-#   make sample  five minutes of the extended and long tests, chosen by SAMPLE (default: the commit's hash)
-#   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
-#   make docs    build the manual and the API reference into build/site
-#   make chaos   inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
-#   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
-#   make generated  compare all pairs of features and 2,000 seeds with plain torch, and score the port check; takes hours
-#   make benchmarks  measure everything on an idle machine, and rewrite the tables of docs/benchmarks.md
-#   make newest  run the check with the newest release of every dependency, in a separate environment
-#   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
-#   make release build the package, test it in a clean environment, and leave it in dist/ for upload
+#   make chaos         inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
+#   make soak          inject a fault every few seconds for MINUTES=30, chosen by SEED
+#   make generated     compare all pairs of features and 2,000 seeds with plain torch, and score the port check; takes hours
+#
+# Other versions and devices, each in a separate environment:
+#   make quick-with    run the tests of `make quick` with TORCH=2.15.0 and no other pin
+#   make newest        run the check with the newest release of every dependency
+#   make emulated      run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
+#
+# Products:
+#   make docs          build the manual and the API reference into build/site
+#   make benchmarks    measure on an idle machine, and write the tables of docs/benchmarks.md
+#   make release       build the package, test it in a clean environment, and leave it in dist/ for upload
+#   make clean         remove the environments and the build output
 #
 # check-all, check-deploy, chaos, emulated and generated continue a stopped run on the same code (build/results).
 # PYTHON=python3.12 chooses the interpreter; ARGS="-k name" is passed to pytest, the demo or the chaos script.
