@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from functools import partial
 from types import ModuleType
 
+from ftkit.cli.short_help import add_help
 from ftkit.config import debugging
 from ftkit.config.settings import given
 from ftkit.config.values import without_secrets
@@ -25,39 +26,45 @@ from ftkit.telemetry.logs import Origin, json_origin, plain, use_json
 OVERVIEW = """\
 Fault tolerant PyTorch training over etcd.
 
-  ftkit demo                                    watch training survive failures on this machine
-  ftkit check-port -- train.py                  check that your script trains as planned through faults
-  ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
-  ftkit run -- train.py                         run one node of a job under a scheduler
-  ftkit status                                  show which groups are training, or why none is
-  ftkit report DIR                              tell afterwards what has failed, and what it has cost
-  ftkit doctor                                  check etcd, storage and this machine
+  ftkit demo                              watch training survive failures on this machine
+  ftkit run --nproc-per-node 8 train.py   start a script in place of torchrun
+  ftkit launch --groups 2 -- train.py     start two replicas of a script on this machine
 
-A quorum is the agreed set of replica groups that train together.
 `ftkit COMMAND --help` explains a command with examples.
 """
 
-
-COMMANDS = {
-    "demo": "watch training survive failures on this machine",
-    "check-port": "check that a ported script trains as planned through faults",
-    "launch": "run replica groups as local processes, restart those that fail",
-    "run": "run one node of a job under Slurm, Kubernetes or systemd",
-    "jobs": "list the jobs in an etcd with their state",
-    "status": "show the members, quorum and step, or why there is no quorum",
-    "watch": "follow quorums, arrivals, departures and aborts as they happen",
-    "dashboard": "a live view of the job in the browser or the terminal",
-    "report": "tell what has happened to a job: its faults, their costs, skipped data",
-    "drain": "ask a replica group to leave at its next step boundary",
-    "evict": "remove a replica group, and kill it if it does not leave in time",
-    "stack": "print the Python stacks of a replica group, even a hung one",
-    "delete": "delete the etcd keys of a job that is not running",
-    "verify": "check from the logs of all trainers that nothing was lost",
-    "checkpoint": "list, verify or export the checkpoints in a directory",
-    "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
-    "doctor": "check etcd, the settings, the storage and this machine",
-    "bench": "measure recovery and overhead",
+PURPOSES = {
+    "Train": {
+        "run": "start a script on one node, in place of torchrun",
+        "launch": "start several replica groups on this machine, and restart those that fail",
+    },
+    "Try ftkit and check a setup": {
+        "demo": "watch training survive failures on this machine",
+        "check-port": "check that a ported script trains as planned through faults",
+        "doctor": "check etcd, the settings, the storage and this machine",
+    },
+    "Inspect a job": {
+        "status": "show the members and their step, or why they are waiting",
+        "watch": "follow arrivals, departures and aborts as they happen",
+        "dashboard": "show a live view of the job in the browser or the terminal",
+        "report": "summarize a job's faults, their costs and the skipped data",
+        "stack": "print the Python stacks of a replica group, even a hung one",
+        "jobs": "list the jobs in an etcd with their state",
+    },
+    "Manage a job": {
+        "drain": "ask a replica group to leave at its next step boundary",
+        "evict": "remove a replica group, and kill it if it does not leave in time",
+        "checkpoint": "list, verify or export the checkpoints in a directory",
+        "delete": "delete the etcd keys of a job that is not running",
+    },
+    "Test and measure": {
+        "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
+        "verify": "check from the logs of all trainers that nothing was lost",
+        "bench": "measure recovery and overhead",
+    },
 }
+"""The subcommands' summaries, under the headings of `ftkit --help`."""
+COMMANDS = {name: text for commands in PURPOSES.values() for name, text in commands.items()}
 """The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
 _LAUNCHERS = ("launch", "run")
 """The subcommands that start training processes. Their output follows the setting `log_format`."""
@@ -69,29 +76,43 @@ def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleTyp
     The parser lists all commands, but has the flags of only the chosen command.
     """
     parser = argparse.ArgumentParser(
-        prog="ftkit", description=OVERVIEW, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="ftkit",
+        usage="ftkit [--version] [--debug] COMMAND ...",
+        description=OVERVIEW,
+        epilog=_command_list(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.set_defaults(refuse=partial(_refuse, parser))
     parser.add_argument("--version", action="store_true", help="print the version and exit")
     parser.add_argument("--debug", action="store_true", help="show tracebacks and debug logs")
-    commands = parser.add_subparsers(dest="command", metavar="COMMAND", title="commands")
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", prog="ftkit", help=argparse.SUPPRESS)
     command = None
-    for name, text in COMMANDS.items():
+    for name in COMMANDS:
         if name != chosen:
-            commands.add_parser(name, help=text, add_help=False)
+            commands.add_parser(name, add_help=False)
             continue
         command = importlib.import_module(f"ftkit.cli.{name.replace('-', '_')}")
         own = commands.add_parser(
             name,
-            help=text,
+            add_help=name not in _LAUNCHERS,
             description=command.__doc__,
             formatter_class=argparse.RawDescriptionHelpFormatter,
             epilog=getattr(command, "EXAMPLES", None),
             allow_abbrev=False,  # A new flag could make an abbreviation ambiguous.
         )
+        if name in _LAUNCHERS:
+            add_help(own, name)
         command.add_arguments(own)
         own.set_defaults(refuse=partial(_refuse, own))
     return parser, command
+
+
+def _command_list() -> str:
+    lines = ["commands:"]
+    for purpose, commands in PURPOSES.items():
+        lines.append(f"  {purpose}:")
+        lines += [f"    {name:<12}{text}" for name, text in commands.items()]
+    return "\n".join(lines)
 
 
 def _refuse(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> None:

@@ -112,7 +112,7 @@ def test_settings_that_contradict_each_other_are_refused_before_anything_starts(
 
 def test_every_setting_that_groups_share_is_a_flag_and_no_secret_is(start: Start) -> None:
     """A token on the command line could be read by every user of the machine."""
-    run = start("launch", "--help")
+    run = start("launch", "--help-all")
     assert run.wait() == 0
     own = {"replica_id", "group_rank", "group_world_size", "master_addr", "master_port", "token"}
     flags = set(re.findall(r"--[a-z-]+", run.text))

@@ -102,14 +102,20 @@ def settings():
     yield from (f"variable {variable}" for field in FIELDS for variable in field.variables)
 
 
-def flags(main, *command):
-    """Yield the flags of a command and of its subcommands, as `--help` lists them."""
+def help_text(main, *words):
     with contextlib.redirect_stdout(io.StringIO()) as out, contextlib.suppress(SystemExit):
-        main([*command[1:], "--help"])
-    text = out.getvalue()
+        main(list(words))
+    return out.getvalue()
+
+
+def flags(main, *command):
+    """Yield the flags of a command and of its subcommands, as their complete help lists them."""
+    text = help_text(main, *command[1:], "--help")
+    if "--help-all" in text:
+        text = help_text(main, *command[1:], "--help-all")
     for line in re.findall(r"^  (-\S.*?)(?:  |$)", text, re.M):
         yield from (f"flag {' '.join(command)} {flag}" for flag in re.findall(r"(?<!\S)--?[a-z][\w-]*", line))
-    listed = re.search(r"^  (?:[A-Z]+|\{[a-z,]+\})\n((?:    .*\n)+)", text, re.M)
+    listed = re.search(r"^(?:commands:|  [A-Z]+|  \{[a-z,]+\})\n((?:  .*\n)+)", text, re.M)
     for name in re.findall(r"^    ([a-z][a-z-]*)\b", listed[1], re.M) if listed else ():
         yield from flags(main, *command, name)
 
