@@ -4,15 +4,17 @@ python scripts/benchmarks.py
 python scripts/benchmarks.py --only models,group/ftkit-fast --kills 10
 python scripts/benchmarks.py --list
 
-The machine must be idle. Each row is written as soon as it is measured, and the other rows keep their
-figures. The page names one machine, so a run with another processor or other versions needs `--clear`.
-A table without any figure appears only as its commands.
+The machine must be idle. Each table names the machine and the versions that it has measured, so it keeps its
+old figures until all its rows have new ones. The measured rows also go to build/results/benchmarks.jsonl.
+A later run with the same machine, versions and source continues with the other rows, unless it has `--clear`.
+A table without figures appears only as its commands.
 """
 
 from __future__ import annotations
 
 import argparse
 import functools
+import hashlib
 import importlib.metadata
 import json
 import os
@@ -24,11 +26,11 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmark_tables import TABLES
+from benchmark_tables import TABLES, Row, Table
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/benchmarks.md"
-MISSING, NOTHING = "not measured yet", "No figure has been measured yet."
+JOURNAL = ROOT / "build/results/benchmarks.jsonl"
 
 
 def machine() -> str:
@@ -56,22 +58,53 @@ def replace(page: str, name: str, text: str) -> str:
     return page.replace(f"<!-- {name} -->\n{block(page, name)}", f"<!-- {name} -->\n\n{text}\n\n")
 
 
-def render(page: str, measured: dict[str, list[str]], *, keep: bool = True) -> str:
-    """Return the page with the cells in `measured`, by row name. With `keep`, the other rows keep theirs."""
-    for name, table in TABLES.items():
-        lines = [table.heads, ["---"] * len(table.heads)]
-        rows = [line[2:-2].split(" | ") for line in block(page, name).splitlines() if line.startswith("| ")]
-        before = {label: cells for label, *cells in rows if keep and len(cells) == len(table.heads) - 1}
-        for key, row in table.rows.items():
-            label = f"{row.label} (`{row.flags}`)" if row.flags else row.label
-            empty = [MISSING, *[""] * (len(table.heads) - 2)]
-            lines.append([label, *(measured.get(f"{name}/{key}") or before.get(label, empty))])
-        text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        text = f"    {table.command}\n\n{text}"
-        if all(line[1] == MISSING for line in lines[2:]):
-            text = "\n".join(dict.fromkeys(f"    {table.command_of(row)}" for row in table.rows.values()))
-        page = replace(page, name, text)
-    return page
+def label_of(row: Row) -> str:
+    """Return the first cell of a row."""
+    return f"{row.label} (`{row.flags}`)" if row.flags else row.label
+
+
+def render(table: Table, cells: dict[str, list[str]], caption: str) -> str:
+    """Return a table with the cells of each row. Without cells, return only its commands."""
+    if not cells:
+        return "\n".join(dict.fromkeys(f"    {table.command_of(row)}" for row in table.rows.values()))
+    lines = [table.heads, ["---"] * len(table.heads)]
+    lines += [[label_of(row), *cells[key]] for key, row in table.rows.items()]
+    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return f"    {table.command}\n\n{text}\n\n{caption}"
+
+
+def source() -> str:
+    """Return a hash of the code whose speed the benchmarks measure."""
+    files = sorted(
+        path for folder in ("ftkit", "transport", "scripts") for path in (ROOT / folder).rglob("*.py")
+    )
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
+
+
+def measured(setup: list[object]) -> dict[str, list[str]]:
+    """Return the cells that earlier runs have measured with the same setup, by row name."""
+    entries = map(json.loads, JOURNAL.read_text().splitlines()) if JOURNAL.exists() else ()
+    return {entry["row"]: entry["cells"] for entry in entries if entry["setup"] == setup}
+
+
+def record(setup: list[object], name: str, cells: list[str]) -> None:
+    """Add a measured row to the journal."""
+    JOURNAL.parent.mkdir(parents=True, exist_ok=True)
+    with JOURNAL.open("a") as journal:
+        journal.write(json.dumps({"setup": setup, "row": name, "cells": cells}) + "\n")
+
+
+def publish(name: str, done: dict[str, list[str]], caption: str) -> None:
+    """Write a table into the page, if all its rows are measured."""
+    table = TABLES[name]
+    if missing := [key for key in table.rows if f"{name}/{key}" not in done]:
+        print(
+            f"{name} keeps its old figures until these rows are measured: {', '.join(missing)}",
+            file=sys.stderr,
+        )
+        return
+    cells = {key: done[f"{name}/{key}"] for key in table.rows}
+    PAGE.write_text(replace(PAGE.read_text(), name, render(table, cells, caption)))
 
 
 @functools.cache
@@ -91,7 +124,9 @@ def main() -> int:
         "--only", default=",".join(TABLES), metavar="NAME,...", help="tables or rows, in order"
     )
     parser.add_argument("--kills", type=int, metavar="N", help="kills per system, for a shorter run")
-    parser.add_argument("--clear", action="store_true", help="remove all figures from the page first")
+    parser.add_argument(
+        "--clear", action="store_true", help="measure rows again that an earlier run has measured"
+    )
     parser.add_argument("--list", action="store_true", help="only print the rows and their commands")
     args = parser.parse_args()
     rows = {
@@ -101,28 +136,28 @@ def main() -> int:
     if not all(chosen):
         parser.error(f"--only {args.only}: each name must be a table or a row that --list prints")
     failed, here = False, machine()
-    if args.clear:
-        PAGE.write_text(replace(render(PAGE.read_text(), {}, keep=False), "machine", NOTHING))
-    there = block(PAGE.read_text(), "machine").strip()
-    if not (args.list or there == NOTHING or there.endswith(f" on {here}.")):
-        parser.error(f"{there} This run would be on {here}. Pass --clear to remove the old figures")
+    setup = [here, source(), args.kills]
+    if args.clear and not args.list:
+        JOURNAL.unlink(missing_ok=True)
+    done = measured(setup)
     for name in (name for names in chosen for name in names):
         (table, row), began = rows[name], time.monotonic()
-        command = table.command_of(row)
-        command += f" --kills {args.kills}" if args.kills and "--kills" in table.command else ""
-        print(f"{name}: {command}", file=sys.stderr)
+        kills = f" --kills {args.kills}" if args.kills and "--kills" in table.command else ""
+        command = table.command_of(row) + kills
+        print(f"{name}: {command}{' (already measured)' if name in done else ''}", file=sys.stderr)
         if args.list:
             continue
-        try:
-            cells = table.cells(row.pick(run(command)))
-        except (ValueError, TypeError, LookupError, StopIteration) as error:
-            print(f"{name} has failed, and keeps its old figures: {error!r}", file=sys.stderr)
-            failed = True
-            continue
-        page = render(PAGE.read_text(), {name: cells})
-        when = f"The newest figure is from {time.strftime('%Y-%m-%d')}. All figures were measured on {here}."
-        PAGE.write_text(replace(page, "machine", when))
-        print(f"{name} took {time.monotonic() - began:.0f} s: {' | '.join(cells)}", file=sys.stderr)
+        if name not in done:
+            try:
+                done[name] = table.cells(row.pick(run(command)))
+            except (ValueError, TypeError, LookupError, StopIteration) as error:
+                print(f"{name} has failed, so its table keeps its old figures: {error!r}", file=sys.stderr)
+                failed = True
+                continue
+            record(setup, name, done[name])
+            print(f"{name} took {time.monotonic() - began:.0f} s: {' | '.join(done[name])}", file=sys.stderr)
+        caption = f"Measured on {here}." + (f" The commands also had `{kills.strip()}`." if kills else "")
+        publish(name.partition("/")[0], done, caption)
     return int(failed)
 
 

@@ -1,8 +1,9 @@
-"""`scripts/benchmarks.py` rewrites the tables of docs/benchmarks.md, and never mixes two machines."""
+"""`scripts/benchmarks.py` rewrites the tables of docs/benchmarks.md, and never loses a figure."""
 
 from __future__ import annotations
 
 import importlib
+import re
 import sys
 from pathlib import Path
 
@@ -19,15 +20,18 @@ def script(monkeypatch):
     return importlib.import_module("benchmarks")
 
 
-def test_the_page_has_every_table_with_its_current_commands(script):
+def test_the_page_has_every_table_with_its_current_commands_and_names_what_it_has_measured(script):
     page = script.PAGE.read_text()
-    assert script.render(page, {}) == page
-    assert all(table.command in script.block(page, name) for name, table in script.TABLES.items())
+    for name, table in script.TABLES.items():
+        text = script.block(page, name).strip("\n")
+        rows = [line[2:-2].split(" | ")[1:] for line in text.splitlines() if line.startswith("| ")][2:]
+        caption = text.splitlines()[-1]
+        assert text == script.render(table, dict(zip(table.rows, rows, strict=bool(rows))), caption)
+        assert not rows or re.match(r"Measured on .* with ftkit \d", caption)
 
 
 def test_a_table_without_figures_shows_each_of_its_commands_once(script):
-    page = script.render(script.PAGE.read_text(), {}, keep=False)
-    assert script.block(page, "models").strip("\n").splitlines() == [
+    assert script.render(script.TABLES["models"], {}, "").splitlines() == [
         f"    ftkit bench models --model {model}" for model in ("distilgpt2", "lora", "moe")
     ]
 
@@ -39,22 +43,41 @@ def test_every_command_of_ftkit_is_valid(script):
             parser.parse_args(f"{table.command} {row.flags}".split()[1:])
 
 
-def test_a_run_keeps_the_other_rows_and_never_mixes_two_machines(script, monkeypatch, tmp_path):
-    """The page names one machine for all figures."""
+@pytest.fixture
+def measure(script, monkeypatch, tmp_path):
+    """Return a function that runs the script on a copy of the page, and returns its code and its commands."""
     page = tmp_path / "page.md"
     page.write_text(script.PAGE.read_text())
     monkeypatch.setattr(script, "PAGE", page)
+    monkeypatch.setattr(script, "JOURNAL", tmp_path / "results/journal.jsonl")
 
-    def measure(row: str, machine: str, results: object = STEADY) -> tuple[int, int]:
-        monkeypatch.setattr(script, "run", lambda _: results)
+    def measure(only, machine="one machine", results=STEADY, source="one source"):
+        commands = []
+        monkeypatch.setattr(script, "run", lambda command: commands.append(command) or results)
         monkeypatch.setattr(script, "machine", lambda: machine)
-        monkeypatch.setattr(sys, "argv", ["benchmarks.py", "--only", *row.split()])
-        return script.main(), page.read_text().count("| 12.3 | 0.95 (0.90 to 1.10) |")
+        monkeypatch.setattr(script, "source", lambda: source)
+        monkeypatch.setattr(sys, "argv", ["benchmarks.py", "--only", *only.split()])
+        return script.main(), len(commands)
 
-    assert measure("steady/tiny --clear", "one machine") == (0, 1)
-    assert measure("steady/medium", "one machine") == (0, 2)
-    assert measure("steady", "one machine", results={}) == (1, 2)
-    with pytest.raises(SystemExit):
-        measure("steady/sharded", "another machine")
-    assert measure("steady/sharded --clear", "another machine") == (0, 1)
-    assert "on another machine." in page.read_text()
+    return measure
+
+
+def test_a_table_keeps_its_figures_until_one_machine_has_measured_all_its_rows(script, measure):
+    before = script.PAGE.read_text()
+    assert measure("steady/tiny,steady/medium --clear") == (0, 2)
+    assert measure("steady/sharded,steady/lightning", "another machine") == (0, 2)
+    assert measure("steady", results={}) == (1, 2)
+    assert script.PAGE.read_text() == before
+    assert measure("steady") == (0, 2)
+    after = script.PAGE.read_text()
+    table = script.block(after, "steady")
+    assert table.count("| 12.3 | 0.95 (0.90 to 1.10) |") == 4
+    assert "Measured on one machine." in table
+    assert after.replace(table, script.block(before, "steady")) == before
+
+
+def test_a_run_repeats_a_row_only_for_other_source_or_on_request(measure):
+    assert measure("steady") == (0, 4)
+    assert measure("steady") == (0, 0)
+    assert measure("steady", source="edited") == (0, 4)
+    assert measure("steady --clear") == (0, 4)
