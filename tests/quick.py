@@ -16,7 +16,7 @@ LONGER_TIERS = {"slow", "extended", "long", "deploy"}
 _PARITY = "test_ftkit_trains_the_same_model_as_torch"
 MAIN_PATHS = {
     "fresh seeds": "test_no_schedule_of_this_commit_breaks_an_invariant",
-    "the README": "test_the_readmes_script_trains_on_two_replica_groups",
+    "the README": "test_the_readmes_script_trains_in_two_processes[stage-2]",
     "the commands": "test_a_job_can_be_launched_inspected_killed_and_drained",
     "a kill": "test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins",
     "an expired lease": "test_a_frozen_group_is_evicted_after_its_lease_and_heals_when_it_resumes[host]",

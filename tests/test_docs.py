@@ -84,10 +84,15 @@ def command_rows(parser: argparse.ArgumentParser, summary: str = "") -> Iterator
 
 def command_reference() -> str:
     """Return the generated part of docs/cli.md."""
-    rows = ["| command | purpose |", "| --- | --- |"]
-    for name, summary in cli.COMMANDS.items():
-        rows += command_rows(subcommand(name), summary)
-    return "\n".join([*rows, *command_rows(transport_cli.build_parser())]) + "\n"
+    sections = {
+        purpose: [
+            row for name, summary in commands.items() for row in command_rows(subcommand(name), summary)
+        ]
+        for purpose, commands in cli.PURPOSES.items()
+    }
+    sections["Transfer files"] = list(command_rows(transport_cli.build_parser()))
+    head = ["| command | purpose |", "| --- | --- |"]
+    return "\n".join("\n".join([f"## {title}", "", *head, *rows, ""]) for title, rows in sections.items())
 
 
 GENERATED = {SETTINGS: settings_reference, ROOT / "docs/cli.md": command_reference}
@@ -251,24 +256,6 @@ def test_make_targets_and_scripts_that_are_named_exist(path):
 def test_python_snippets_are_python(path):
     for snippet in python_snippets(path):
         ast.parse(snippet)
-
-
-@pytest.mark.slow
-def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
-    """Users copy this script first. The test uses no fork server, so it also covers a cold start."""
-    (changes,) = re.findall(r"^```diff\n(.*?)^```", README.read_text(encoding="utf-8"), flags=re.S | re.M)
-    snippet = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
-    assert "epochs(100)" in snippet
-    ending = "\nprint('done', manager.current_step())\n"
-    (tmp_path / "train.py").write_text(snippet.replace("epochs(100)", "epochs(1)") + ending, encoding="utf-8")
-    launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--max-restarts", "0"]
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    words = [*launch, "--", "train.py"]
-    ran = subprocess.run(
-        words, cwd=tmp_path, env=kept, capture_output=True, text=True, check=False, timeout=100
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count("done 50") == 2, ran.stdout
 
 
 def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.generated.job import gpus
+from tests.support import readme
 
 pytestmark = [pytest.mark.gpu, pytest.mark.extended, pytest.mark.timeout(900)]
 
@@ -51,7 +52,7 @@ def edited(name):
     if name.endswith(".md"):
         source = next(block for block in blocks_of(name) if "import torch\n" in block)
     if name == "README.md":
-        source = "\n".join(line[1:] for line in source.splitlines() if not line.startswith("-"))
+        source = readme.script(2)
     for pattern, replacement in EDITS[name].items():
         source, count = re.subn(pattern, replacement, source)
         assert count, f"{name} no longer has {pattern}"

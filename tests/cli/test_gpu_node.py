@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -17,17 +16,16 @@ from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.runtime.gpu_claim import claim_gpu
 from tests.cli.test_run_nodes import SNAPSHOTS, check_weights, node, resumes, trains
+from tests.support import readme
 
 __all__ = ["node"]
 
-README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 
 def launch(start, folder, etcd_url, job, *flags):
     """Run the README's command on its script, which is moved to the GPU and shortened to one epoch."""
-    lines = re.search(r"```diff\n(.*?)```", README, re.DOTALL)[1].splitlines()
-    script = "\n".join(line[1:] for line in lines if not line.startswith("-"))
+    script = readme.script(2)
     for old, new in (
         ("Linear(1, 2)", "Linear(1, 2).cuda()"),
         ("(batch)", "(batch.cuda())"),
@@ -36,7 +34,7 @@ def launch(start, folder, etcd_url, job, *flags):
         assert old in script
         script = script.replace(old, new)
     (folder / "train.py").write_text(script + "\nprint('replicas:', manager.num_participants())\n")
-    words = re.search(r"^    ftkit launch (.*)", README, re.MULTILINE)[1].split()
+    words = re.search(r"^    ftkit launch (.*)", readme.TEXT, re.MULTILINE)[1].split()
     words = [folder / word if word in ("train.py", "checkpoints") else word for word in words]
     return start("launch", "--etcd", etcd_url, "--job", job, *flags, *words)
 
@@ -54,7 +52,7 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
         job,
         "--min-replicas",
         3,
-        *re.search(r"`(--devices-per-group) (1)`", README).groups(),
+        *re.search(r"`(--devices-per-group) (1)`", readme.TEXT).groups(),
     )
     assert run.wait(300) == 0, run.text
     assert run.text.count("replicas: 3") == 3
