@@ -394,12 +394,14 @@ class Server:
         heard: Callable[[Peer, bytes], None] = _ignore,
         left: Callable[[Peer, str], None] = _ignore,
         lost_s: int = 60,
+        other_tokens: tuple[bytes, ...] = (),
     ) -> None:
         """Listen on `host` and `port`, or raise OSError.
 
-        A connection fails within `lost_s` seconds if the client's host stops responding.
+        A connection fails within `lost_s` seconds if the client's host stops responding. A client may know
+        one of `other_tokens` instead of `token`.
         """
-        self._token = token
+        self._tokens = (token, *other_tokens)
         self._joined, self._heard, self._left = joined, heard, left
         self._lost_s = lost_s
         self._listener = listen(host, port)
@@ -522,12 +524,14 @@ class Server:
 
     def _greet(self, peer: Peer, body: bytes) -> None:
         nonces, hello = peer.nonce + body[:_NONCE], body[_PROVEN:]
-        proof = prove(self._token, "caller", nonces, hello)
-        if not hmac.compare_digest(body[_NONCE:_PROVEN], proof):
+        for token in self._tokens:
+            if hmac.compare_digest(body[_NONCE:_PROVEN], prove(token, "caller", nonces, hello)):
+                break
+        else:
             raise Refused("the client's token is wrong")
         del self._strangers[peer]
         peer.limit = MAX_FRAME
-        peer.send(prove(self._token, "server", nonces, hello))
+        peer.send(prove(token, "server", nonces, hello))
         self._joined(peer, hello)
 
     def _hang_up(self, peer: Peer, why: str, level: int = logging.INFO) -> None:

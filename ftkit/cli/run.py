@@ -4,7 +4,8 @@ Use this command in place of python or torchrun under Slurm, Kubernetes or syste
 ranks on this node, and stops all ranks on all nodes of the group if one of them fails. After SIGTERM, the
 group leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
 
-The command takes torchrun's flags. If no etcd is set, such a command line runs one job with an embedded etcd.
+The command takes torchrun's flags. If no etcd is set, such a command line runs one job with an embedded etcd,
+also in each task of a Slurm array.
 
 By default, restarts are left to the scheduler. With --replicas-per-node, --max-restarts or --standby, the
 command itself restarts a failed group while the node's other groups train, and exits when all have ended. A
@@ -53,11 +54,19 @@ from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.settings import given
-from ftkit.config.values import DEFAULT_PORT, EMBEDDED, read_bool, whole, without_secrets
+from ftkit.config.values import (
+    DEFAULT_PORT,
+    EMBEDDED,
+    USUAL_PLACE,
+    is_loopback,
+    read_bool,
+    whole,
+    without_secrets,
+)
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import is_free
 from ftkit.launcher.embedded import embedded_etcd, has_local_etcd, with_etcd
-from ftkit.launcher.links import Rendezvous, first_place
+from ftkit.launcher.links import Access, Rendezvous, first_place
 from ftkit.launcher.messages import VERSION
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
@@ -103,6 +112,8 @@ _PORTS = range(20_000, 30_000)
 
 The range lies below the kernel's ephemeral ports and Kubernetes' node ports, to avoid collisions.
 """
+_FROM_SLURM = b"slurm\n"
+"""The mark on the key that a node with Slurm's variables offers to a first node without them."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -160,7 +171,8 @@ def run(args: argparse.Namespace) -> int:
         say(remark)
     with contextlib.ExitStack() as stack:
         if args.is_dynamic and args.is_host is None:
-            args.is_host = stack.enter_context(first_place(args.master_addr, args.master_port))
+            group = f"{given('job', vars(args))}\n{args.rdzv_id}"
+            args.is_host = stack.enter_context(first_place(args.master_addr, args.master_port, group))
         return _run_node(args, say)
 
 
@@ -175,9 +187,8 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
     has_spares = _has_spares(args, place, in_place)
     node = _own_node(args, place, has_spares)
     settings = _settings(args, place, has_spares)
-    name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
     spec = _spec(args, settings, place, environ, node=node, in_place=in_place, has_spares=has_spares)
-    rendezvous = _rendezvous(settings, run_id, spec, args.is_dynamic) if spec.nodes > 1 else None
+    rendezvous = _rendezvous(args, settings, place, spec) if spec.nodes > 1 else None
     nproc = spec.num_groups * spec.num_ranks
     where = (
         f" on node {node} of {spec.nodes}" if spec.nodes > 1 and not (has_spares or args.is_dynamic) else ""
@@ -190,9 +201,11 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
             "use the same GPU; give each task its own with srun --gpus-per-task=1 "
             "--gres-flags=allow-task-sharing, or start one task per node with --replicas-per-node"
         )
+    if settings.embedded and "SLURM_ARRAY_TASK_ID" in environ and not args.standalone:
+        say("this task of the array is a job of its own; pass --etcd if the tasks are replicas of one job")
     if spec.logs is not None and spec.logs.folder is not None:
         say(f"the ranks' log files are in {spec.logs.folder}")
-    if not (run_id or settings.embedded) and "KUBERNETES_SERVICE_HOST" in environ:
+    if not (spec.run_id or settings.embedded) and "KUBERNETES_SERVICE_HOST" in environ:
         say(
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
             "finished; set FTKIT_RUN_ID to a new value for each run"
@@ -208,7 +221,9 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
                 say("--standalone starts no etcd, because one is set")
             elif not _sets_etcd(args) and is_free(DEFAULT_PORT):
                 say("no etcd is set; pass --etcd, or --standalone if this command is the whole job")
-        shared = group_environment(environ, name, place.index, settings.expected_replicas)
+            elif not _sets_etcd(args):
+                say(f"no etcd is set, so this replica joins job {settings.job} in the etcd at {USUAL_PLACE}")
+        shared = group_environment(environ, settings.replica_id, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
@@ -217,7 +232,7 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
         if is_lone and settings.progress_timeout is None:
             say("a job with one replica group has no peer that notices a hang; set --progress-timeout")
-        places = Places(settings, run_id, spec.nodes) if has_spares else None
+        places = Places(settings, spec.run_id, spec.nodes) if has_spares else None
         console = Console(sys.stdout, colour=False, width=spec.label_width)
         return Launcher(context, spec, shared, console, rendezvous, places).run()
 
@@ -236,29 +251,42 @@ def _sets_etcd(args: argparse.Namespace) -> bool:
     return any(_is_given(args, name) for name in CONNECTION if name != "job")
 
 
+def _is_named(args: argparse.Namespace) -> bool:
+    """Return whether the user, rather than a scheduler, has given this replica a name or a number."""
+    return _is_given(args, "replica_id") or REPLICA_INDEX in child_environment()
+
+
+def _expects_peers(args: argparse.Namespace) -> bool:
+    counts = (int(given(name, vars(args)) or 1) for name in ("min_replicas", "expected_replicas"))
+    return max(counts) > (args.replicas_per_node or 1)
+
+
 def _placement(args: argparse.Namespace, environ: Mapping[str, str], in_place: bool) -> Placement:
     if args.standalone and not _sets_etcd(args):  # The tasks of a scheduler are then separate jobs.
         return Placement()
     nodes = args.nnodes or (1 if in_place else None)
     has_rank = args.is_dynamic or args.node_rank is not None
-    return find_placement(cleaned(environ), nodes, restarts=in_place, has_rank=has_rank)
+    find = partial(find_placement, nodes=nodes, restarts=in_place, has_rank=has_rank)
+    # The tasks of an array are a sweep, as under torchrun, unless the command says that they belong together.
+    alone = find({k: v for k, v in cleaned(environ).items() if not k.startswith("SLURM_ARRAY_")})
+    names_job = _sets_etcd(args) or _is_given(args, "job")
+    is_sweep = not (names_job or alone.has_spares) and _is_whole_job(args, alone)
+    return alone if is_sweep else find(cleaned(environ))
 
 
 def _is_whole_job(args: argparse.Namespace, place: Placement) -> bool:
     """Return whether this is torchrun's kind of job. With an etcd of its own, a replica would train apart."""
-    counts = (int(given(name, vars(args)) or 1) for name in ("min_replicas", "expected_replicas"))
-    expects_peers = max(counts) > (args.replicas_per_node or 1)
+    expects_peers = _expects_peers(args)
     if args.standalone and expects_peers and not _sets_etcd(args):
         raise ConfigError(
             "--standalone starts an etcd that no other host reaches, but the job expects further replicas; "
             "pass --etcd"
         )
-    is_named = _is_given(args, "replica_id") or REPLICA_INDEX in child_environment()
     # The pods of an indexed Job are numbered even if they form one group.
     is_numbered = (place.num_groups or 1) > 1 or (
         place.index is not None and (place.index > 0 or not args.master_addr)
     )
-    return args.standalone or not (args.form is Form.FTKIT or expects_peers or is_named or is_numbered)
+    return args.standalone or not (args.form is Form.FTKIT or expects_peers or _is_named(args) or is_numbered)
 
 
 def _has_spares(args: argparse.Namespace, place: Placement, in_place: bool) -> bool:
@@ -296,8 +324,10 @@ def _settings(args: argparse.Namespace, place: Placement, has_spares: bool) -> S
     may_embed = is_whole_job and not (
         has_spares or _sets_etcd(args) or read_bool(given("alone", vars(args)) or 0)
     )
+    # Only a job's name keeps it apart from the other jobs in a server that happens to run on this host.
+    may_share = _is_given(args, "job") and not args.standalone
     found = {
-        "etcd": EMBEDDED if may_embed and (args.standalone or not has_local_etcd()) else None,
+        "etcd": EMBEDDED if may_embed and not (may_share and has_local_etcd()) else None,
         "replica_id": place.replica_id or ("trainer-0" if is_whole_job and (args.nnodes or 1) > 1 else None),
         "master_addr": place.first_host,
         "expected_replicas": place.num_groups * (per_node or 1) if place.num_groups else per_node,
@@ -349,6 +379,7 @@ def _spec(
     # An empty CUDA_VISIBLE_DEVICES hides all GPUs, so there are none to divide.
     divides_gpus = count > 1 and environ.get("CUDA_VISIBLE_DEVICES") != ""
     is_torchrun = args.form is Form.TORCHRUN or settings.embedded
+    is_whole_job = _is_whole_job(args, place) and not has_spares
     has_ranks = is_torchrun or args.nproc_per_node or args.replicas_per_node or nodes > 1
     has_network = _is_given(args, "bind") or settings.address_rule.gloo
     usual_signals = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -363,6 +394,7 @@ def _spec(
         nodes=nodes,
         node=node,
         first_host=settings.master_addr if settings.master_addr and nodes > 1 else LaunchSpec.first_host,
+        run_id=run_of(cleaned(environ), settings.run_id).id,
         has_spares=has_spares,
         health_check=args.health_check,
         notices=args.notices,
@@ -377,26 +409,42 @@ def _spec(
         standby=args.standby,
         signals=tuple(number for number in args.signals_to_handle or () if number not in usual_signals),
         port=args.master_port if in_place or args.standalone else settings.master_port,
-        binds_to_links=is_torchrun and not (has_network or _sets_etcd(args)),
+        binds_to_links=(is_torchrun or is_whole_job) and not (has_network or _sets_etcd(args)),
         role=(args.role or "default") if is_torchrun else None,
         logs=torchrun.rank_logs(args, environ),
     )
 
 
-def _rendezvous(settings: Settings, run_id: str, spec: LaunchSpec, is_dynamic: bool) -> Rendezvous:
-    """Return the port and key with which the group's nodes connect to node 0, or raise ConfigError."""
+def _rendezvous(
+    args: argparse.Namespace, settings: Settings, place: Placement, spec: LaunchSpec
+) -> Rendezvous:
+    """Return the ports and keys with which the group's nodes connect to node 0, or raise ConfigError."""
     if settings.master_addr is None and not spec.has_spares:
         raise ConfigError(
             "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
             "start one task per node instead, and in Kubernetes you can give the pods a subdomain"
         )
-    # Groups whose first nodes share a host need different ports, and must never join each other.
-    group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
-    port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    key = group + f"{VERSION}\n{settings.token or ''}".encode()
+    own = offered = _access(settings, spec.run_id, settings.replica_id)
+    if place.is_apart:
+        # A batch script may start the other nodes through ssh. Two Slurm jobs still refuse each other,
+        # because each offers the marked key and admits the unmarked one.
+        run_id = run_of({"TORCHELASTIC_RUN_ID": args.rdzv_id or ""}, settings.run_id).id
+        admitted = _access(settings, run_id, settings.replica_id if _is_named(args) else "trainer-0")
+        offered = admitted._replace(key=_FROM_SLURM + admitted.key)
+    else:
+        admitted = own._replace(key=_FROM_SLURM + own.key)
     return Rendezvous(
-        port,
-        key,
-        settings.lease_ttl if spec.in_place else math.inf,
-        range(1, spec.nodes if is_dynamic else 0),
+        own=own,
+        admitted=admitted,
+        offered=offered,
+        is_local=_is_given(args, "bind") and is_loopback(settings.bind),
+        silence_s=settings.lease_ttl if spec.in_place else math.inf,
+        assignable=range(1, spec.nodes if args.is_dynamic else 0),
     )
+
+
+def _access(settings: Settings, run_id: str, replica_id: str) -> Access:
+    # Groups whose first nodes share a host need different ports, and must never join each other.
+    group = f"{settings.job}\n{run_id}\n{replica_id}\n".encode()
+    port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
+    return Access(port, group + f"{VERSION}\n{settings.token or ''}".encode())

@@ -15,9 +15,10 @@ import contextlib
 import math
 import socket
 import time
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -36,15 +37,25 @@ _LOST_S = 30
 _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 
-@dataclass(frozen=True)
-class Rendezvous:
-    """The port of a replica group's node 0, and the key with which the other nodes connect to it.
-
-    `key` authenticates the connection. Each replica group has a different key.
-    """
+class Access(NamedTuple):
+    """A port of node 0, and the key that authenticates a connection. Each group has different keys."""
 
     port: int
     key: bytes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rendezvous:
+    """How the other nodes of a replica group connect to its node 0."""
+
+    own: Access
+    """The access for nodes that derive the same names for their run and their group."""
+    admitted: Access
+    """What node 0 also admits, from a node that differs from it in having a scheduler's variables."""
+    offered: Access
+    """What another node tries second, for the same reason."""
+    is_local: bool = False
+    """Whether node 0 admits only nodes on its own host."""
     silence_s: float = math.inf
     """The seconds after which a node that has sent nothing counts as lost."""
     assignable: range = range(0)
@@ -56,13 +67,13 @@ class Rendezvous:
 
 
 @contextlib.contextmanager
-def first_place(host: str, port: int | None) -> Iterator[bool]:
-    """Yield whether this command is node 0 of a group that meets at `host`. Only one per host can be."""
+def first_place(host: str, port: int | None, group: str) -> Iterator[bool]:
+    """Yield whether this command is node 0 of a group that meets at `host`. Only one per group can be."""
     with socket.socket(socket.AF_UNIX) as lock:
         try:
             if host.partition(".")[0] != socket.gethostname().partition(".")[0].lower():
                 AddressRule(bind=host).find()
-            lock.bind(f"\0ftkit-first-node-{port}")
+            lock.bind(f"\0ftkit-first-node-{port}-{zlib.crc32(group.encode())}")
             is_first = True
         except (ConfigError, OSError):
             is_first = False
@@ -99,27 +110,37 @@ class FirstNode:
         self.address = LOOPBACK
         """The address at which the other nodes have reached this host."""
         self._received: list[tuple[int, Message]] = []
-        # A host's own name often resolves to a loopback address there, so listen on all addresses.
-        everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+        # The first host may know itself as localhost, or its name may resolve to a loopback address there.
+        if not (rendezvous.is_local and is_loopback(host)):
+            host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
+        own, admitted = rendezvous.own, rendezvous.admitted
         try:
-            self._server = net.Server(
-                rendezvous.key,
-                host if is_loopback(host) else everywhere,
-                rendezvous.port,
-                joined=self._joined,
-                heard=self._heard,
-                left=self._left,
-                lost_s=_LOST_S,
-            )
+            self._servers = [self._listen(host, own, admitted.key)]
         except OSError as error:
             raise FtkitError(
-                f"node 0 cannot listen on port {rendezvous.port} for the other nodes of its group "
-                f"({error.strerror}); choose another port with --master-port"
+                f"node 0 cannot listen on port {own.port} for the other nodes of its group "
+                f"({error.strerror}); choose another port with --master-port or --rdzv-endpoint"
             ) from None
+        if admitted.port != own.port:
+            with contextlib.suppress(OSError):  # Another job on this host has that port.
+                self._servers.append(self._listen(host, admitted))
+
+    def _listen(self, host: str, access: Access, *other_keys: bytes) -> net.Server:
+        return net.Server(
+            access.key,
+            host,
+            access.port,
+            joined=self._joined,
+            heard=self._heard,
+            left=self._left,
+            lost_s=_LOST_S,
+            other_tokens=other_keys,
+        )
 
     def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
         """Wait up to `timeout_s` seconds, and return the messages that have arrived."""
-        self._server.turn(timeout_s)
+        for server in self._servers:
+            server.turn(timeout_s / len(self._servers))
         for peer in [peer for peer, silence in self._silences.items() if silence.is_too_long()]:
             self._left(peer, self._silences[peer].why)
             peer.close()
@@ -133,7 +154,8 @@ class FirstNode:
 
     def close(self) -> None:
         """Close all connections."""
-        self._server.close()
+        for server in self._servers:
+            server.close()
 
     def _joined(self, peer: net.Peer, body: bytes) -> None:
         asked = msgspec.json.decode(body, type=int)
@@ -157,8 +179,9 @@ class OtherNode:
     """The connection to node 0, as used by each of the other nodes."""
 
     def __init__(self, rendezvous: Rendezvous, first_host: str, node: int, hello: Hello) -> None:
-        at = rendezvous
-        self._dial = partial(net.connect, first_host, at.port, at.key, hello=b"%d" % node, lost_s=_LOST_S)
+        self._rendezvous = rendezvous
+        self._first_host = first_host
+        self._node = node
         self._hello = hello
         self.address = LOOPBACK
         """The address from which this host has reached node 0."""
@@ -174,10 +197,7 @@ class OtherNode:
                 if time.monotonic() < self._dial_at:
                     time.sleep(timeout_s)
                     return []
-                # If that host is lost, a spare soon offers another address.
-                self._connection = self._dial(
-                    deadline=time.monotonic() + min(_CONNECT_S, self._silence_s / 2)
-                )
+                self._connection = self._connect()
                 self._silence = _Silence(self._silence_s)
                 self.address = _own_address(self._connection.sock)
                 self.send(self._hello, 0)
@@ -193,10 +213,28 @@ class OtherNode:
             self.close()
             self._dial_at = max(self._dial_at, time.monotonic() + _RETRY_S)
             refusal = (
-                "it has a different job name, run id, replica id, token or release of ftkit, or it already "
-                "has a node with this rank"
+                "it has a different job name, run id, replica id or token. If another job uses port "
+                f"{self._rendezvous.own.port} of {self._first_host}, choose another port. If the nodes are "
+                "separate Slurm jobs, give all the same --run-id and --replica-id"
             )
-            return [(0, Lost(refusal if isinstance(error, net.Refused) else str(error)))]
+            return [(0, Lost(refusal, True) if isinstance(error, net.Refused) else Lost(str(error)))]
+
+    def _connect(self) -> net.Connection:
+        """Try both accesses. If both fail, raise the error of the first."""
+        try:
+            return self._dial(self._rendezvous.own)
+        except ConnectionError:
+            if self._rendezvous.offered != self._rendezvous.own:
+                with contextlib.suppress(OSError):
+                    return self._dial(self._rendezvous.offered)
+            raise
+
+    def _dial(self, access: Access) -> net.Connection:
+        # If that host is lost, a spare soon offers another address.
+        deadline = time.monotonic() + min(_CONNECT_S, self._silence_s / 2)
+        return net.connect(
+            self._first_host, *access, deadline=deadline, hello=b"%d" % self._node, lost_s=_LOST_S
+        )
 
     def send(self, message: Message, node: int | None) -> None:
         """Send a message to node 0. If the connection has closed, the next `poll` reports that."""

@@ -29,6 +29,9 @@ class Start(msgspec.Struct, frozen=True, tag="start"):
     port: int
     hosts: tuple[Host, ...]
     history: History
+    replica_id: str = ""
+    """The group's name on node 0. It holds on all nodes, of which some may lack a scheduler's variables."""
+    run_id: str = ""
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag="report"):
@@ -43,6 +46,8 @@ class Lost(msgspec.Struct, frozen=True, tag="lost"):
     """The notice that the connection to a node has closed, or could not be opened."""
 
     why: str
+    is_refused: bool = False
+    """Whether node 0 has answered, but belongs to another group."""
 
 
 class Exit(msgspec.Struct, frozen=True, tag="exit"):

@@ -19,6 +19,7 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from ftkit.config import Settings
+from ftkit.config.release import UNTOLD, release
 from ftkit.core.exits import Failure, Kind
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.keeper.processes import describe_code
@@ -37,6 +38,10 @@ _CANNOT_RUN = (126, 127)
 """The codes with which a shell says that it cannot run a command."""
 _WITNESSES = 3
 """The number of nodes that log their verdict on a failure. One of them may be lost or cut off."""
+REFUSED_S = 30.0
+"""How long a node asks a node 0 that refuses it. That node may be left over from the previous run."""
+_RELEASE = " with ftkit "
+"""What precedes the release in `Hello.flags`. Earlier releases compare that field, and show it."""
 
 
 class Phase(Enum):
@@ -90,6 +95,7 @@ class NodeMachine:
         self._effects: list[Effect] = []
         self._now = self._since = self._heard_at = self._beat_at = now
         self._woke_at = -math.inf
+        self._refused_at = math.inf
         self._hellos: dict[int, Hello] = {}
         self._report: NodeReport | None = None
         self._told = self._link_error = ""
@@ -103,7 +109,7 @@ class NodeMachine:
     @property
     def hello(self) -> Hello:
         """The message with which this node introduces itself."""
-        return Hello(self._spec.flags, self._host, self.history)
+        return Hello(self._spec.flags + _RELEASE + release(), self._host, self.history)
 
     # -- events ------------------------------------------------------------------------------------
 
@@ -194,9 +200,13 @@ class NodeMachine:
         self._end(Exit(SICK_EXIT, why, is_replaced=True, ends_host=True))
 
     def _receive_in_meeting(self, node: int, message: Message) -> None:
+        is_refused = isinstance(message, Lost) and message.is_refused
+        self._refused_at = min(self._refused_at, self._now) if is_refused else math.inf
         if isinstance(message, Lost):
             self._hellos.pop(node, None)
             self._link_error = f": {message.why}" if self.node else ""
+            if self._now >= self._refused_at + REFUSED_S:
+                self._end(Exit(1, f"node 0 has refused this node for {REFUSED_S:g} s: {message.why}", True))
             return
         self._heard_at = self._now
         if isinstance(message, Hello):
@@ -207,11 +217,18 @@ class NodeMachine:
             self._end(message)
 
     def _greet(self, node: int, hello: Hello) -> None:
-        """Admit a node. If its flags differ, only a node that has not run with the group exits."""
-        if hello.flags == self._spec.flags:
+        """Admit a node. If its flags or release differ, only a node that has not run with the group exits."""
+        if hello.flags == self.hello.flags:
             self._hellos[node] = hello
             return
-        end = Exit(FINAL_EXIT, f"node {node} has {hello.flags}, but node 0 has {self._spec.flags}", True)
+        flags, _, theirs = hello.flags.partition(_RELEASE)
+        why = f"node {node} has {flags}, but node 0 has {self._spec.flags}"
+        if theirs != release():
+            why = (
+                f"node {node} has ftkit {theirs or UNTOLD}, but node 0 has ftkit {release()}; install the "
+                "same release on all nodes of the group"
+            )
+        end = Exit(FINAL_EXIT, why, is_replaced=True)
         is_new = not any(one.history.starts for one in (self.hello, *self._hellos.values()))
         if not hello.history.starts:
             self._emit(Send(end, None if is_new else node))
@@ -225,7 +242,8 @@ class NodeMachine:
         elif not missing:
             hellos = [self.hello, *(self._hellos[node] for node in range(1, self._spec.nodes))]
             history = max((hello.history for hello in hellos), key=lambda history: history.starts)
-            start = Start(self._new_port(), tuple(hello.host for hello in hellos), history)
+            hosts = tuple(hello.host for hello in hellos)
+            start = Start(self._new_port(), hosts, history, self.name, self._spec.run_id)
             self._emit(Send(start))
             self._begin(start)
         elif self._now >= self._since + self._settings.quorum_timeout:
@@ -341,6 +359,7 @@ class NodeMachine:
     def _enter(self, phase: Phase, delay_s: float = 0.0) -> None:
         if phase is Phase.MEETING:
             self._hellos = {}
+            self._refused_at = math.inf
             self._emit(Action.CONNECT)
         elif phase is not Phase.RUNNING and self.phase in (Phase.MEETING, Phase.RUNNING):
             self._emit(Action.DISCONNECT)

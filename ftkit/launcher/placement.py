@@ -36,6 +36,8 @@ class Placement:
     """Whether the scheduler has started an earlier task of the same command on this host."""
     has_spares: bool = False
     """Whether the group has more tasks than nodes. `node` is then the number of the task."""
+    is_apart: bool = False
+    """Whether Slurm has started only this node, so that the others may lack its variables."""
 
 
 def find_placement(
@@ -51,7 +53,7 @@ def find_placement(
     if environ.get("SLURM_JOB_ID"):
         is_apart = has_rank and (_number(environ, "SLURM_STEP_NUM_TASKS") or 1) == 1
         found = _in_slurm(environ, 1 if is_apart else nodes, restarts)
-        found = replace(found, first_host=None) if is_apart else found
+        found = replace(found, first_host=None, is_apart=True) if is_apart else found
     elif (task := _number(environ, "JOB_COMPLETION_INDEX")) is not None:
         found = _in_indexed_job(task, nodes or 1)
     else:

@@ -65,18 +65,26 @@ class Ranks:
 
     def _environments(self) -> list[dict[str, str]]:
         machine = self.machine
+        start = machine.start
+        of_first_node = as_variables(
+            {
+                "replica_id": start.replica_id or None,
+                "run_id": start.run_id if start.run_id not in ("", self._spec.run_id) else None,
+            }
+        )
         return [
             rank_environment(
                 self._spec,
                 self._env,
                 index=self._index,
                 rank=local_rank,
-                port=machine.start.port,
+                port=start.port,
                 kept_ranks=machine.kept_ranks,
                 node=machine.node,
                 address=machine.first_host,
                 restarts=machine.history.starts,
             )
+            | of_first_node
             for local_rank in range(len(machine.kept_ranks))
         ]
 

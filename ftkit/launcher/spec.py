@@ -59,6 +59,8 @@ class LaunchSpec:
     """This node's rank. With spares, it is only the preferred one, and None if there is no preference."""
     first_host: str = "127.0.0.1"
     """The address of node 0."""
+    run_id: str = ""
+    """The id of the run, as the variables of this node give it."""
     has_spares: bool = False
     """Whether the hosts take their node ranks from etcd."""
     health_check: str | None = None

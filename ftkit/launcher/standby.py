@@ -17,7 +17,10 @@ from ftkit.launcher.processes import discard, start_rank
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
-_CHANGING = ("MASTER_ADDR", "MASTER_PORT", "RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_RESTART_COUNT")
+_CHANGING = (
+    *("MASTER_ADDR", "MASTER_PORT", "RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_RESTART_COUNT"),
+    *("FTKIT_REPLICA_ID", "FTKIT_RUN_ID"),
+)
 """The variables that may differ from one start of a group to the next."""
 
 

@@ -115,7 +115,7 @@ class Launcher:
 
     def _new_port(self) -> int:
         if self._rendezvous is not None:
-            return free_port([self._rendezvous.port])
+            return free_port([self._rendezvous.own.port, self._rendezvous.admitted.port])
         return self._spec.port or free_port([group.machine.start.port for group in self._groups])
 
     def run(self) -> int:

@@ -130,8 +130,16 @@ ARRAY = {"SLURM_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUN
         ("--standalone", {**ARRAY, "HAS_ETCD": ""}, True),
         ("--standalone", {"FTKIT_ETCD": "127.0.0.1:1"}, False),
         ("--nproc-per-node 2 --", {}, False),
-        ("", {"HAS_ETCD": ""}, False),
-        ("", ARRAY, False),
+        ("", {"HAS_ETCD": ""}, True),
+        ("--job a", {"HAS_ETCD": ""}, False),
+        ("--job a", {}, True),
+        ("", {**ARRAY, "HAS_ETCD": ""}, True),
+        (TWO_NODES, {**ARRAY, "SLURM_ARRAY_TASK_ID": "3"}, True),
+        ("--", ARRAY, False),
+        ("--job a", ARRAY, False),
+        ("--min-replicas 2", ARRAY, False),
+        ("--nnodes 1", {**ARRAY, "SLURM_STEP_NUM_TASKS": "2"}, False),
+        ("", {**ARRAY, "FTKIT_REPLICA_INDEX": "0"}, False),
         ("", {"JOB_COMPLETION_INDEX": "0"}, False),
         ("--replica-id a", {}, False),
         ("--expected-replicas 2", {}, False),
@@ -139,8 +147,8 @@ ARRAY = {"SLURM_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUN
         ("--nnodes 2 --max_restarts 3", {}, False),
     ],
 )
-def test_a_replica_that_may_have_peers_never_gets_an_etcd_of_its_own(flags, variables, is_embedded, plan):
-    """Each replica would train a model of its own."""
+def test_only_a_whole_job_gets_an_etcd_of_its_own(flags, variables, is_embedded, plan):
+    """Otherwise two jobs would train one model, or each replica of one job a model of its own."""
     assert plan(f"{flags} train.py", **variables)[1].embedded == is_embedded
 
 

@@ -6,11 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftkit.config.release import UNTOLD, release
 from ftkit.core.exits import Failure, Kind
 from ftkit.keeper.status_pipe import Alone, Exiting, Position, Training, Waiting
 from ftkit.launcher.group_start import LAST_REPORT_S, RANKS_GRACE_S
-from ftkit.launcher.messages import Action, Ended, Exit, Lost, Send
-from ftkit.launcher.node import Phase
+from ftkit.launcher.messages import Action, Ended, Exit, Hello, Lost, Send
+from ftkit.launcher.node import REFUSED_S, Phase
 from ftkit.launcher.outcome import KeeperView, Stage, StartOutcome
 from ftkit.launcher.restarts import History
 from ftkit.launcher.status import StatusTracker
@@ -169,6 +170,28 @@ def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
     effects = first.tick(10)
     assert Send(first.exit) in effects
     assert (first.exit.code, "quorum_timeout" in first.exit.why) == (1, True)
+
+
+@pytest.mark.parametrize(("told", "named"), [("", UNTOLD), (" with ftkit 9.1", "9.1")])
+def test_nodes_with_different_releases_exit_and_name_both(told, named):
+    """Their ranks would crash at each start, because they share one keeper."""
+    first, other = (machine(n, nodes=2, **RUN) for n in range(2))
+    first.tick(0)
+    first.receive(1, Hello(other.hello.flags.partition(" with")[0] + told, other.hello.host, History()), 0)
+    assert Send(first.exit) in first.tick(0)
+    assert first.exit.code == 2
+    assert f"node 1 has ftkit {named}, but node 0 has ftkit {release()}" in first.exit.why
+
+
+def test_a_node_gives_up_only_if_node_0_keeps_refusing_it():
+    """The first node of the previous run may still have the port."""
+    other, refusal = machine(1, nodes=2, **ONCE), Lost("another job", is_refused=True)
+    other.tick(0)
+    for now, message in ((0, refusal), (1, Lost("closed")), (2, refusal), (1 + REFUSED_S, refusal)):
+        other.receive(0, message, now)
+        assert other.exit is None
+    other.receive(0, refusal, 2 + REFUSED_S)
+    assert (other.exit.code, other.exit.why.endswith("another job")) == (1, True)
 
 
 @pytest.mark.parametrize("new", [0, 1])
