@@ -18,6 +18,7 @@ import msgspec
 
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
+from ftkit.core.protocol import common_revision
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
 """The name of one kind of etcd key of a job.
@@ -398,6 +399,11 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
 
     quorum: Quorum
     records: Mapping[str, Record]
+
+    @property
+    def revision(self) -> int:
+        """The revision of the protocol that all members use in this quorum (invariant I22)."""
+        return common_revision(record.protocol for record in self.records.values())
 
 
 class AbortWork(msgspec.Struct, frozen=True, tag="abort"):

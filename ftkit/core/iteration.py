@@ -106,7 +106,7 @@ class Iteration:
     def admits(self, members: Iterable[str]) -> bool:
         """Return whether these members may commit the next update. A lost holder spoils the iteration.
 
-        The vote must then fail, because that is how a member of release 0.5.0 learns to undo the iteration.
+        If the iteration can be undone, the vote must then fail, because its update would be undone anyway.
         """
         if self._holders.issubset(members):
             return True

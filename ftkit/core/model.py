@@ -17,15 +17,9 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ftkit.core.exits import Failure, failure_of
+from ftkit.core.protocol import UNSTATED, Protocol
 
 T = TypeVar("T")
-
-SCHEMA = 5
-"""The version of the protocol between replicas. Replicas with different versions refuse to share a job.
-
-Increase this number when replicas of two releases would misunderstand each other. The etcd keys of every
-earlier version must remain readable.
-"""
 
 ANY_SHAPE = "[?]"
 """The placeholder for the shape of an uninitialized lazy parameter. It matches any shape.
@@ -184,6 +178,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     No quorum starts from an older state meanwhile (invariant I16).
     """
+    protocol: Protocol = UNSTATED
+    """The protocol of the replica's trainers; see `protocol.py`."""
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

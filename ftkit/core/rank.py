@@ -484,8 +484,7 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         question, position = self.question, self.loop.position
-        differ = 1 if self.drift.found else -1
-        numbers = pack(Greeting(not self.resumes, differ, question, question, position, position))
+        numbers = pack(Greeting(not self.resumes, self.drift.found, question, question, position, position))
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
             numbers += own if entry.replica_id == self.replica_id else (*BROKEN, _NEW)
@@ -501,7 +500,7 @@ class Rank:
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
         heard, members = unpack(Greeting, greetings), greetings[len(Greeting._fields) :]
-        self.drift.found = heard.states_differ > 0
+        self.drift.found = bool(heard.states_differ)
         self.all_ask = heard.max_question == heard.min_question > 0
         self.loop.met(heard)
         epochs, steps, since = members[::3], members[1::3], members[2::3]
@@ -509,8 +508,6 @@ class Rank:
         if epochs[:-1] != epochs[1:] or steps[:-1] != steps[1:]:  # usually all are equal
             versions = list(map(Version, epochs, steps))
         new = {self.quorum.members[at].replica_id for at, step in enumerate(since) if step == _NEW}
-        if new and heard.states_differ >= 0 and max(versions) == FRESH:
-            new = set()  # A member of release 0.5.0 expects the initial state from the first member.
         made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
         self.plan = made
         if made.version < FRESH:

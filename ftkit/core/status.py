@@ -37,8 +37,7 @@ class Greeting(NamedTuple):
     """What the members of a new quorum exchange first. Three integers for each member follow it."""
 
     is_step_lost: bool
-    states_differ: int
-    """1 if they do, and otherwise -1. Release 0.5.0 sends 0 instead, which reveals such a member."""
+    states_differ: bool
     max_question: int
     min_question: int
     max_position: int

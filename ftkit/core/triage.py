@@ -205,8 +205,9 @@ class Triage:
     def greeting(self) -> list[int]:
         """Return this rank's part of a MAX all-reduce, whose result goes to `met`."""
         evidence = (self._members, self._attempts, self._scores, self._scales, self._muted, self._verdict)
-        refused = () if self._refused is None else (self._refused,)  # Release 0.4.0 lacks this item.
-        digest = crc32(repr((evidence, self._takers, self._num_skips, self._is_trial, *refused)).encode())
+        digest = crc32(
+            repr((evidence, self._takers, self._num_skips, self._is_trial, self._refused)).encode()
+        )
         return [self._is_asked_for, digest, -digest]
 
     def met(self, reduced: Sequence[int], holders: Collection[str]) -> Finding:

@@ -16,11 +16,6 @@ from ftkit.manager import Manager
 
 logger = logging.getLogger(__name__)
 
-OTHER_ORDER = (
-    "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
-    "augments samples at random, some are repeated and others lost; seed its shuffles. If the script "
-    "chooses a part of the data by rank, that data is divided twice (docs/data.md)"
-)
 _DISPUTED = (
     "%d batches of %r are skipped, because their training step failed %d times in a row: the script "
     "discarded one of these batches on some replicas but not on the others (%s)"
@@ -152,7 +147,7 @@ class Dealer(Feed):
         self._first_hash = hash_of(first)
 
     def on_vote(self) -> None:
-        """Warn in the first step of an epoch if the replicas read their common stream in different orders.
+        """Find out in the first step of an epoch whether the replicas read their stream in the same order.
 
         Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
         """
@@ -161,8 +156,6 @@ class Dealer(Feed):
             is_lower = self._runtime.highest(own) > own
             is_equal = self._runtime.highest(_FAR - own) == _FAR - own and not is_lower
             self.is_reproducible = is_equal and len(self._manager.members()) > 1
-            if is_lower and not self.all_compare:  # `OrderCheck` can tell augmentation from another order.
-                logger.warning(OTHER_ORDER, self.name)
 
     def on_commit(self) -> None:
         """Advance past the batches of the committed step."""

@@ -306,9 +306,9 @@ class Epochs(Feature):
         """Make all ranks shuffle the epoch that begins as the first rank does, whatever their own seeds."""
         if isinstance(self.source, IndexedSource) and not self.source.copies_generators:
             self._epoch(start)  # Only a run of the samplers shows which generators they use.
-        own = self.source.order_of(start.epoch).encode()
-        if self._dealer.all_compare:
-            own += b"\n" + self._counters.start_of(start.epoch).encode()
+        own = (
+            self.source.order_of(start.epoch).encode() + b"\n" + self._counters.start_of(start.epoch).encode()
+        )
         leader = self._runtime.step_members()[0], 0
         is_first = (self._manager.replica_id, self._manager.settings.group_rank) == leader
         with self._runtime.channel() as channel:
@@ -316,7 +316,7 @@ class Epochs(Feature):
         if first and first != own:  # Without an answer, the step has failed.
             order, _, counters = first.decode().partition("\n")
             self.source.adopt_order(start.epoch, order)
-            self._counters.adopt(start.epoch, counters or "{}", has_begun=True)
+            self._counters.adopt(start.epoch, counters, has_begun=True)
             if start.epoch in self._open:
                 self._open.pop(start.epoch).close()
 

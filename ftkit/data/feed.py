@@ -33,10 +33,8 @@ class Feed(Feature):
         self.name = name
         self._unit = unit
         self._left = left
-        self.all_compare = False
-        """Whether all members exchange their counters and fingerprints, which older releases do not."""
         self.compares_replicas = False
-        """Whether the job's first step is running, with several members that can compare their data."""
+        """Whether the job's first step is running, with several members."""
         self._owes_summary = manager.settings.planned_epochs
         self._runtime.add_feature(self)
 
@@ -67,22 +65,19 @@ class Feed(Feature):
     def on_quorum(self) -> None:
         """Tell the peers which positions this replica skips. A new quorum follows every failed step."""
         self.ledger.agree(self._all_proposals())
+        self.compares_replicas = len(self._runtime.step_members()) > 1 and not self._runtime.current_step()
 
     def _all_proposals(self) -> Iterator[Entry]:
         """Yield the proposals of all replicas in descending order, with one all-reduce for each number."""
         highest = self._runtime.highest
         own = {(epoch + 1, *span) for epoch, span in self.ledger.proposed}
-        while (epoch := highest(max(own, default=(-2,))[0])) > 0:
+        while (epoch := highest(max(own, default=(0,))[0])) > 0:
             start = highest(max((one[1] for one in own if one[0] == epoch), default=0))
             stop = highest(max((one[2] for one in own if one[:2] == (epoch, start)), default=0))
             if stop <= start:  # The step has failed.
                 return
             own.discard((epoch, start, stop))
             yield epoch - 1, (start, stop)
-        # Without a further proposal, 0.5.0 sends -1, and older releases send 0.
-        self.all_compare = epoch < 0
-        has_peers = len(self._runtime.step_members()) > 1
-        self.compares_replicas = epoch < -1 and has_peers and not self._runtime.current_step()
 
     def ballot(self) -> Numbers:
         """Return the position in the data. The step fails if the replicas' positions differ."""

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from ftkit.data.dealer import OTHER_ORDER, Dealer
+from ftkit.data.dealer import Dealer
 from ftkit.data.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreement, differing_parts
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
@@ -21,6 +21,11 @@ from ftkit.runtime.feature import Feature
 
 logger = logging.getLogger(__name__)
 
+_OTHER_ORDER = (
+    "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
+    "augments samples at random, some are repeated and others lost; seed its shuffles. If the script "
+    "chooses a part of the data by rank, that data is divided twice (docs/data.md)"
+)
 _DIFFERS = (
     "the loader {name!r} of {replica} yields other batches in epoch {epoch} than {source} has read, in "
     "{fields}. {effect}. Its files or its number of workers differ, or its order depends on state that ftkit "
@@ -108,7 +113,7 @@ class OrderCheck(Feature):
             if text := self._judge(self._received, "the job"):
                 logger.warning("%s", text)
             self._received = None
-        if self._new_epoch is not None and self._dealer.all_compare and len(self._runtime.step_members()) > 1:
+        if self._new_epoch is not None and len(self._runtime.step_members()) > 1:
             self._compare_with_peers(self._new_epoch)
 
     def _compare_with_peers(self, epoch: int) -> None:
@@ -123,7 +128,7 @@ class OrderCheck(Feature):
         _, source, chosen = max(reports, key=lambda report: (report[0], counts[bytes(report[2])]))
         right = msgspec.msgpack.decode(chosen, type=Fingerprint)
         if self._judge(_Evidence(epoch, right), source):
-            logger.warning(OTHER_ORDER, self._dealer.name)
+            logger.warning(_OTHER_ORDER, self._dealer.name)
         found = [agreement(right, msgspec.msgpack.decode(other, type=Fingerprint)) for other in counts]
         if not self._runtime.current_step():
             self._on_start(any(max(_of_batch(one).values(), default=1) < ALIKE for one in found))

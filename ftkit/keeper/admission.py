@@ -14,7 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ftkit.core.layout import first_difference
-from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
+from ftkit.core.model import JobConfig, Policy, Record
+from ftkit.core.protocol import SCHEMA, name_version
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode, read
@@ -89,8 +90,7 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Describe the first setting in which a group differs from its job, or return None if they match."""
     if ours.schema != theirs.schema:
         return (
-            f"this replica's ftkit release uses protocol version {ours.schema}, "
-            f"but the job uses version {theirs.schema}"
+            f"this replica uses {name_version(ours.schema)}, but the job uses {name_version(theirs.schema)}"
         )
     for name in _AGREED:
         mine, jobs = getattr(ours, name), getattr(theirs, name)

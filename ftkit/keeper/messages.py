@@ -17,6 +17,7 @@ from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Run
+from ftkit.core.protocol import UNSTATED, Protocol
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
 
@@ -104,6 +105,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
     A replacement keeper takes the number from here.
     """
+    protocol: Protocol = UNSTATED
+    """The rank's protocol. A replacement keeper may come from a release that has been installed since."""
 
 
 NAME_WILL_BE_FREE = "waiting for the exit of its predecessor"

@@ -89,6 +89,7 @@ class ReplicaGroup:
             sharding=self.sharding(),
             user_data=first.user_data,
             training=first.run.training,
+            protocol=min(hello.protocol for hello in self.hellos.values()),
         )
         offered = [h.running for h in self.hellos.values() if h.running is not None]
         running = max(offered, key=lambda quorum: quorum.id, default=None)

@@ -16,6 +16,7 @@ from ftkit.config import launch_pipe
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Record, number_by_time
+from ftkit.core.protocol import PROTOCOL
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.status_pipe import Alone, StatusWriter
@@ -82,7 +83,9 @@ class LoneKeeper(KeeperClient):
                 number = max(number, number_by_time(float(now)))
             name = self._settings.replica_id
             entry = QuorumMember(name, self._incarnation, message.version)
-            record = Record(replica_id=name, incarnation=self._incarnation, rendezvous=self._rendezvous)
+            record = Record(
+                replica_id=name, incarnation=self._incarnation, rendezvous=self._rendezvous, protocol=PROTOCOL
+            )
             quorum = Quorum(id=number, members=(entry,), proposer=name, reason="alone")
             self._on_message(ev.Offer(quorum=quorum, records={name: record}))
         elif isinstance(message, msg.WhoRemains):

@@ -23,6 +23,7 @@ from torch.distributed.rendezvous import rendezvous
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
+from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
@@ -218,6 +219,7 @@ class Bootstrap:
             run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
             may_skip_training=self.may_skip_training,
             planned_replicas=self._planned_replicas,
+            protocol=PROTOCOL,
         )
 
     def planned_replicas(self) -> int:

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -14,15 +15,37 @@ import pytest
 import torch
 from torch.distributed import TCPStore
 
-from ftkit.core.model import SCHEMA
+from ftkit.core.protocol import SCHEMA
+from ftkit.etcd.client import Etcd, EtcdSettings
 from tests.transport.test_pg import make_groups, member_of, size_of, state
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4, "c038b4f": 5, "69c09069": 5}
+RELEASES = {
+    "e9cf8c2": 1,
+    "9f824d5": 2,
+    "bb7f926": 3,
+    "ed0db5e": 4,
+    "c038b4f": 5,
+    "69c09069": 5,
+    "8be1f649": 5,
+}
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
+NEXT = "next"
+"""A release that is this checkout with a higher revision of the protocol, whose greeting is longer."""
+NEXT_CHANGES = {
+    "core/protocol.py": "PROTOCOL = PROTOCOL._replace(revision=PROTOCOL.revision + 1)",
+    "runtime/quorum/quorums.py": """
+def _adopt_protocol(self, offer, adopt=Quorums._adopt_protocol):
+    adopt(self, offer)
+    rank, kind, is_new = self.rank, type(self.rank), self.revision == PROTOCOL.revision
+    rank.greeting = lambda: [7] * is_new + kind.greeting(rank)
+    rank.met = lambda numbers: kind.met(rank, numbers[is_new:])
+Quorums._adopt_protocol = _adopt_protocol
+""",
+}
 
 TRAINER = """
 import json, os, time, ftkit
@@ -89,6 +112,13 @@ def release(request, tmp_path):
     """Return a folder with the code of the release, which is named after its commit."""
     folder = tmp_path / request.param
     folder.mkdir()
+    if folder.name == NEXT:
+        for package in ("ftkit", "transport"):
+            shutil.copytree(ROOT / package, folder / package)
+        for name, change in NEXT_CHANGES.items():
+            with (folder / "ftkit" / name).open("a") as file:
+                print(change, file=file)
+        return folder
     command = ["git", "archive", folder.name, "ftkit", "transport"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
@@ -127,11 +157,11 @@ def start(tmp_path, etcd_url, job, fork_server):
 
 
 @pytest.mark.parametrize(
-    "release", [*(pytest.param(r, marks=pytest.mark.extended) for r in OLDER), LAST], indirect=True
+    "release", [*(pytest.param(r, marks=pytest.mark.extended) for r in OLDER), LAST, NEXT], indirect=True
 )
 def test_a_job_of_a_release_can_be_upgraded(release, start):
     """A change that breaks a mixed job must raise `SCHEMA`, so that such a job is refused instead."""
-    if RELEASES[release.name] == SCHEMA:
+    if RELEASES.get(release.name, SCHEMA) == SCHEMA:
         upgrade_one_replica_at_a_time(release, start)
     else:
         upgrade_with_a_full_restart(release, start)
@@ -151,7 +181,9 @@ def upgrade_one_replica_at_a_time(release, start):
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [r for r, schema in RELEASES.items() if schema == SCHEMA], indirect=True)
+@pytest.mark.parametrize(
+    "release", [*(r for r, schema in RELEASES.items() if schema == SCHEMA), NEXT], indirect=True
+)
 def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch(release, start, tmp_path):
     """Each release heals from the other, and from both at once. They also write one checkpoint together."""
     running = {}
@@ -208,7 +240,8 @@ def upgrade_with_a_full_restart(release, start):
     assert str(release) in old.stdout.readline()
     _, error = (newcomer := start("b", ROOT)).communicate()
     assert newcomer.returncode == 2
-    assert "protocol version" in error
+    assert f"the job uses protocol version {RELEASES[release.name]} (ftkit 0." in error
+    assert ("0.6.0" in error) == (RELEASES[release.name] == 5)
     assert "stop all replicas" in error
 
     old.terminate()
@@ -224,6 +257,23 @@ def upgrade_with_a_full_restart(release, start):
     is_first = RELEASES[release.name] == 1
     assert (f"schema is 1 here and {SCHEMA} in the job" if is_first else "stop all replicas") in error
     assert new.poll() is None
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", [LAST], indirect=True)
+def test_a_mix_is_refused_even_if_etcd_has_lost_the_config(release, start, etcd_url, job):
+    """Members write their keys back without a check, so the newcomer's config may be the first."""
+    old = start("a", release)
+    assert str(release) in old.stdout.readline()
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        key = f"/ftkit/{job}/config"
+        etcd.put(key, json.dumps(json.loads(etcd.get(key).value) | {"schema": SCHEMA}).encode())
+    _, error = (newcomer := start("b", ROOT)).communicate()
+    assert newcomer.returncode == 2
+    assert "a uses protocol version 5 (ftkit 0.4.0 to 0.6.0)" in error
+    old.terminate()
+    old.communicate()
+    assert old.returncode == 0, "the refused replica has not disturbed the job"
 
 
 @pytest.mark.parametrize(
@@ -245,7 +295,6 @@ def test_a_release_reads_the_records_of_a_failure_of_this_checkout(release, star
 PEER = """
 import sys, transport
 from torch.distributed import TCPStore
-from ftkit.core.model import SCHEMA
 from tests.transport.test_pg import Group, join_group, member_of, state
 group = Group(join_group(TCPStore("127.0.0.1", int(sys.argv[1]), is_master=False), 1, 2))
 with member_of(group) as member:

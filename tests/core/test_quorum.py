@@ -255,7 +255,7 @@ def test_rule_6_the_new_id_is_above_all_ids_that_the_candidates_know() -> None:
     ("held", "all_defer", "members"), [(V(7, 9), True, "bc"), (V(7, 9), False, "abc"), (BROKEN, True, "abc")]
 )
 def test_rule_7_a_member_that_is_behind_is_deferred_only_if_all_sources_ask(held, all_defer, members) -> None:
-    """A source of release 0.5.0 never asks, and would not end the quorum for the deferred replica."""
+    """A source that does not ask would not end the quorum for the deferred replica."""
     tickets = [
         ticket("a", 8, held),
         ticket("b", 8, V(7, 10), defers=True),

@@ -16,6 +16,7 @@ import msgspec
 from ftkit.core import events as ev
 from ftkit.core.hang import HangDetector, Verdict
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
+from ftkit.core.protocol import Protocol
 from ftkit.core.quorum import quorum_id
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
@@ -199,10 +200,18 @@ class Keeper:
         else:
             self.work()
 
-    def hear_hello(self, place: int, running: Quorum | None) -> None:
+    def hear_hello(self, place: int, running: Quorum | None, protocol: Protocol) -> None:
         """Handle the connection of a rank."""
         if self.alive:
-            hello = Hello(rank=place, pid=1, host=f"host-{self.name}", transport="", running=running, run=RUN)
+            hello = Hello(
+                rank=place,
+                pid=1,
+                host=f"host-{self.name}",
+                transport="",
+                running=running,
+                run=RUN,
+                protocol=protocol,
+            )
             self.group.joined(hello)
             if self.group.complete:
                 self.hear(self.group.ready())

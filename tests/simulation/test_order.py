@@ -21,7 +21,7 @@ from tests.simulation.world import Violation
 class Replica:
     """Stands for the manager, the runtime, the dealer and the channel of one check."""
 
-    name, counts, all_compare = "data", True, True
+    name, counts = "data", True
 
     def __init__(self, members, dice, *, wrong_from=None):
         self.members, self.dice, self.wrong_from = members, dice, wrong_from

@@ -98,7 +98,7 @@ class LaneReport(Struct, frozen=True, array_like=True):
     skips: tuple[Spot, ...] = ()
     """The skipped batches of a failed step. A replica that has joined since does not know them."""
     num_planned: int = 0
-    """The planned number of ranks. Older releases send none, and the table then changes as in theirs."""
+    """The planned number of ranks."""
 
 
 class LaneTable(Struct):

@@ -302,10 +302,9 @@ class Connections:
 
         The replicas first meet in a barrier. The group is created only if all of them can create it early.
         """
-        # Earlier releases send 0 in this barrier, and do not prepare.
-        (refused,) = votes.highest([-1 if self.prepares else 0])
+        (is_refused,) = votes.highest([not self.prepares])
         plane, store, name = self._place(quorum, records)
-        if refused == 0 or plane.size == 1:  # a single member never waits for its process group
+        if is_refused or plane.size == 1:  # a single member never waits for its process group
             return
         self._wait_formed()
         limit = self._settings.rendezvous_timeout

@@ -20,6 +20,7 @@ from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
+from ftkit.core.protocol import PROTOCOL, name_version
 from ftkit.core.rank import FINISHED, ITERATION_S, Fault, Phase
 from ftkit.core.role import RoleEvent
 from ftkit.core.status import GroupStatus
@@ -142,6 +143,8 @@ class Quorums:
         """
         self.quorum: Quorum | None = None
         """The quorum that this rank last connected to. These replicas contribute to the current step."""
+        self.revision = PROTOCOL.revision
+        """The revision of the protocol in this rank's latest quorum; see `core/protocol.py`."""
         self._holder_seen_at = -math.inf
         self._form: Callable[[], None] | None = None
         """The postponed call that creates the process group for gradients.
@@ -474,6 +477,7 @@ class Quorums:
         if can_resume is None:
             self.progress.mark(StepPhase.CONFIGURING)
         with self.waiting():
+            self._adopt_protocol(self.offers[quorum.id])
             self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
             if not quorum.after:  # no member is training, and gradients may already be waiting
                 self._form_once()
@@ -499,6 +503,26 @@ class Quorums:
             speaks = self.members()[0] == self.settings.replica_id and not self.settings.group_rank
             text, level = "quorum %d with %d members: %s (%s)", logging.INFO if speaks else logging.DEBUG
             logger.log(level, text, quorum.id, len(quorum.members), names, quorum.reason)
+
+    def _adopt_protocol(self, offer: ev.Offer) -> None:
+        """Use the quorum's revision of the protocol, or refuse a member with another version.
+
+        `Admission` normally refuses such a member, but it cannot do so just after etcd has lost its data.
+        """
+        for name, record in offer.records.items():
+            if record.protocol.version != PROTOCOL.version:
+                why = (
+                    f"{name} uses {name_version(record.protocol.version)}, but {self.settings.replica_id} "
+                    f"uses {name_version(PROTOCOL.version)}. Install the same release on all hosts"
+                )
+                if self.rank.trains_since is not None:  # This replica may hold the only copy of the state.
+                    raise GroupError(why)
+                self.give_up(JobMismatch, why)
+                raise JobMismatch(why)
+        if offer.revision != self.revision and not self.settings.group_rank:
+            text = "quorum %d uses revision %d of the protocol, the newest that all its members have"
+            logger.info(text, offer.quorum.id, offer.revision)
+        self.revision = offer.revision
 
     def rehearse_in(self, expected: Quorum | None) -> None:
         """Present the `expected` quorum to the script without connecting to it. None ends the rehearsal."""

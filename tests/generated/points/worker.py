@@ -209,7 +209,11 @@ class PipeKeeper(LoneKeeper):
 
     def connect(self, address: object) -> None:
         hello, name = self._hello(), self._settings.replica_id
-        places = {"rendezvous": hello.rendezvous, "transports": (hello.transport,)}
+        places = {
+            "rendezvous": hello.rendezvous,
+            "transports": (hello.transport,),
+            "protocol": hello.protocol,
+        }
         self.worker.tell("record", Record(replica_id=name, incarnation=self._incarnation, **places))
         self._on_message(msg.Welcome(job_token=self._settings.job))
         self._on_message(msg.Stored(Totals(), run=""))

@@ -95,7 +95,7 @@ def pair() -> Iterator[Pair]:
 
 
 def test_a_group_is_prepared_only_if_all_members_can_prepare_it(pair: Pair) -> None:
-    """A member that prepares would otherwise wait in vain for a sharded member or an earlier release."""
+    """A member that prepares would otherwise wait in vain for a member that cannot."""
     assert pair.change() == [None, None]
     assert [group.num_prepared for group in pair.groups] == [1, 1]
     pair.groups[1].takes_host_tensors = True
