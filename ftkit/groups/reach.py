@@ -1,7 +1,8 @@
 """Test whether connections between the hosts of a job work.
 
-`unreachable` finds the hosts that do not respond at all, after a group has failed to form. `check_with` also
-tests the other direction, by asking peers to connect back. This module does not use torch.
+`unreachable` finds the hosts that do not respond at all, after a group has failed to form. `falls_silent`
+tests one host patiently, during a collective. `check_with` also tests the other direction, by asking peers to
+connect back. This module does not use torch.
 """
 
 from __future__ import annotations
@@ -30,6 +31,12 @@ _ANSWER_S = 15.0
 
 _SILENT = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN}
 
+_ATTEMPTS = (0.05, 0.05, 0.05, 0.05, 0.1, 0.1, 0.1, 0.5)
+"""The share of the time limit for each attempt of `falls_silent` to connect.
+
+The many short attempts get through a link that loses packets, and the last through a link with long queues.
+"""
+
 
 def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ...]:
     """Return the sorted names of the peers that do not respond within `timeout_s`.
@@ -38,9 +45,37 @@ def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ..
     even if the process is gone. An address whose host name cannot be resolved is not reported. Only the first
     `MOST` names are probed.
     """
-    return _failing(
-        addresses, timeout_s, lambda error: isinstance(error, TimeoutError) or error.errno in _SILENT
-    )
+    return _failing(addresses, timeout_s, _is_silence)
+
+
+def _is_silence(error: Exception) -> bool:
+    return isinstance(error, TimeoutError) or (isinstance(error, OSError) and error.errno in _SILENT)
+
+
+def falls_silent(address: str, limit_s: int) -> bool:
+    """Return whether the host of a rendezvous store does not respond for `limit_s` seconds, at least 5.
+
+    The call blocks while the store's process is too busy to accept the connection, and the kernels then
+    exchange keep-alives on it. Further connections would fill the store's backlog, and get no response.
+    """
+    for share in _ATTEMPTS:
+        deadline = time.monotonic() + share * limit_s
+        try:
+            sock = net.dial(*split_address(address), deadline=deadline)
+        except (OSError, ConfigError, UnicodeError) as error:
+            if not _is_silence(error):
+                return False
+            time.sleep(max(0.0, deadline - time.monotonic()))  # A missing route fails at once.
+            continue
+        with sock:
+            try:
+                net.set_options(sock, limit_s)
+                sock.recv(1)  # The store speaks first.
+            except OSError as error:
+                # A lossy link may drop the few keep-alives, so only further attempts can confirm the silence.
+                return _is_silence(error) and falls_silent(address, limit_s)
+        return False
+    return True
 
 
 def refusing(addresses: Mapping[str, str]) -> tuple[str, ...]:

@@ -7,9 +7,10 @@ import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from ftkit.etcd.ports import free_port
-from ftkit.groups.reach import unreachable
+from ftkit.groups.reach import falls_silent, unreachable
 
 
 def test_only_silence_counts_as_unreachable() -> None:
@@ -31,6 +32,21 @@ def test_only_silence_counts_as_unreachable() -> None:
             "nonsense": "nowhere",
         }
         assert unreachable(addresses, 0.3) == ("silent",)
+
+
+def test_a_busy_store_holds_one_probe_until_it_accepts() -> None:
+    """Repeated probes would fill the backlog of a process that holds the GIL, and it would then look dead."""
+    with ThreadPoolExecutor(1) as pool, socket.create_server(("127.0.0.1", 0)) as store:
+        probe = pool.submit(falls_silent, f"127.0.0.1:{store.getsockname()[1]}#key", 5)
+        assert not wait([probe], 0.3).done
+        with store.accept()[0] as connection:
+            connection.send(b"nonce")
+            assert probe.result(60) is False
+
+
+def test_a_host_that_refuses_and_an_invalid_address_are_not_silent() -> None:
+    assert not falls_silent(f"127.0.0.1:{free_port()}", 5)
+    assert not falls_silent("nowhere", 5)
 
 
 def test_the_probe_returns_early_when_all_hosts_respond() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import signal
 import subprocess
 import time
@@ -100,6 +101,54 @@ def test_only_one_side_commits_if_both_sides_reach_etcd(
         machines.join()
         c.wait_together(groups, since=time.monotonic())
         c.check_versions()
+        c.end()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("one", "others"),
+    [
+        pytest.param(0, (1, 2), id="the first host"),
+        pytest.param(0, (2,), id="a link of the first host", marks=pytest.mark.extended),
+        pytest.param(1, (2,), id="a link without votes", marks=pytest.mark.extended),
+    ],
+)
+def test_a_failed_network_between_replicas_is_noticed_long_before_the_timeout(
+    cluster: MakeCluster, machines: Machines, tmp_path: Path, one: int, others: tuple[int, ...]
+) -> None:
+    """All leases stay alive, so without the probe the job would pause for ten minutes."""
+    names = [f"trainer-{i}" for i in range(3)]
+    with etcd_on(machines, "etcd", tmp_path) as url:
+        c = cluster(url, min_replicas=1, timeout=600, rendezvous_timeout=600)
+        groups = start(c, machines, names, "--period-ms", 20)
+        repair = machines.cut([names[one]], [names[i] for i in others])
+        since = time.monotonic()
+        c.wait(lambda: sum(len(g.commits(since, 2)) >= 5 for g in groups) == 2, "two to go on", groups)
+        assert any("has had no answer from the host of" in g.stderr() for g in groups)
+        repair()
+        c.wait_together(groups, since=time.monotonic())
+        c.check_versions()
+        c.end()
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_member_that_holds_the_gil_for_long_is_not_taken_for_unreachable(
+    cluster: MakeCluster, machines: Machines, tmp_path: Path
+) -> None:
+    """The member accepts no connection meanwhile, and its backlog here is full after two of them."""
+    names = ["trainer-0", "trainer-1"]
+    small_backlog = "echo 1 > /proc/sys/net/core/somaxconn"  # The setting belongs to the namespace.
+    subprocess.run(machines.command(names[1], "sh", "-c", small_backlog), check=True)
+    with etcd_on(machines, "etcd", tmp_path) as url:
+        c = cluster(url, expected_replicas=2)
+        c.wrap = machines.command
+        waiting = c.start(names[0], bind=machines.address(names[0]))
+        busy = c.start(names[1], "--hold-gil-at", 20, "--hold-gil-s", 16, bind=machines.address(names[1]))
+        c.wait_together([waiting, busy], commits=40)
+        times = [row["t"] for row in waiting.commits()]
+        assert max(later - earlier for earlier, later in itertools.pairwise(times)) > 15
+        assert not waiting.events("abort")
         c.end()
 
 

@@ -141,6 +141,10 @@ class Quorums:
         If the rendezvous fails, these addresses are probed to find unreachable hosts. A successful rendezvous
         clears them.
         """
+        self._doubted: dict[str, str] = {}
+        """The addresses that are probed in the same way if the running quorum fails; see `doubt_network`."""
+        self.unreached: tuple[str, ...] = ()
+        """The replicas that this rank has reported as unreachable, until its next successful rendezvous."""
         self.quorum: Quorum | None = None
         """The quorum that this rank last connected to. These replicas contribute to the current step."""
         self.revision = PROTOCOL.revision
@@ -239,6 +243,10 @@ class Quorums:
     def note_holder(self) -> None:
         """Record that a replica with the current state has answered, so that waiting for it makes sense."""
         self._holder_seen_at = time.monotonic()
+
+    def doubt_network(self, addresses: dict[str, str]) -> None:
+        """Test these peers' addresses before the next request for a quorum, because a host answers late."""
+        self._doubted = addresses
 
     def _offered(self, offer: ev.Offer) -> bool:
         """Handle the announcement of the next set of replicas while the current set is still training.
@@ -441,7 +449,8 @@ class Quorums:
             mailbox.check()
 
     def _want(self, offered: int) -> tuple[str, ...]:
-        unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
+        self._unmet, self._doubted = self._unmet or self._doubted, {}
+        self.unreached = unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
         if unreached:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
@@ -490,7 +499,7 @@ class Quorums:
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             rank.met(greetings[len(more) :])
-            self.quorum, self._unmet = quorum, {}
+            self.quorum, self._unmet, self.unreached = quorum, {}, ()
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
                 greetings = greetings[len(part) :]

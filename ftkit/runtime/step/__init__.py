@@ -11,7 +11,8 @@
 * `turns.py` tracks which optimizer is next in a loop with one backward pass per optimizer. After a failure,
   `core/iteration.py` brings all replicas back to the top of that loop.
 * `core/questions.py` tracks the collectives between two steps, which `channel.py` offers to the script.
-* `watchdog.py` notices timeouts, and replicas that wait at different places in a script.
+* `watchdog.py` notices timeouts, and replicas that wait at different places in a script. With
+  `hangups.py` and `partitions.py`, it notices peers that have died or that the network no longer reaches.
 
 The report of a death arrives in `Mailbox.deliver`, which calls `TrainingStep.abort`. That wakes the salvager.
 

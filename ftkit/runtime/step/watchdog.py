@@ -1,7 +1,7 @@
 """A thread that notices failures while the training thread is blocked.
 
-It checks for dead peers, expired etcd leases, a lost connection to etcd, and stuck collectives. It only
-aborts the running operations. The training thread then does the recovery.
+It checks for dead peers, expired etcd leases, a lost connection to etcd or to a peer, and stuck collectives.
+It only aborts the running operations. The training thread then does the recovery.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.stacks import own_stacks
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.hangups import Hangups
+from ftkit.runtime.step.partitions import Partitions
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ class Watchdog:
         self._mailbox = step.quorums.mailbox
         self._waits = step.quorums.waits
         self._hangups = Hangups(step)
+        self._partitions = Partitions(step)
         self._num_ranks = step.quorums.settings.group_world_size
         self._suspect_grace = step.quorums.settings.suspect_grace
         self._patience_s = patience_s(step.quorums.settings)
@@ -76,6 +78,7 @@ class Watchdog:
             self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
             self._hangups.look()
+            self._check(self._partitions.look)
             self._check(self._stalled_suspect)
             self._check(self._out_of_step)
             self._check(self._step.quorums.fence)
