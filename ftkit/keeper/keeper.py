@@ -492,7 +492,9 @@ class Keeper:
         if self._is_member and not self._is_ending:
             training = self._group.hellos[0].run.training
             step = self.position()[1] or 0
-            self._launcher.position(self._incarnation, training, step, self._settings.checkpoint_dir)
+            first, directory = self._read_progress(0), self._settings.checkpoint_dir
+            is_blocked = first is not None and first.blocked
+            self._launcher.position(self._incarnation, training, step, directory, is_blocked=is_blocked)
 
     def _heartbeat(self) -> None:
         self._loop.call_later(HEARTBEAT_S, self._heartbeat)

@@ -85,6 +85,8 @@ class Position(msgspec.Struct, frozen=True, tag="at"):
     step: int
     directory: str | None
     """The job's `checkpoint_dir`."""
+    is_blocked: bool = False
+    """Whether the group's first rank has been waiting for its peers for a while."""
 
 
 class Alone(msgspec.Struct, frozen=True, tag="alone"):
@@ -164,9 +166,11 @@ class StatusWriter:
         """Report that the group has committed a step in a new quorum."""
         self.send(Training(self._group, step, self.unit))
 
-    def position(self, incarnation: str, training: int, step: int, directory: str | None) -> None:
+    def position(
+        self, incarnation: str, training: int, step: int, directory: str | None, *, is_blocked: bool = False
+    ) -> None:
         """Report the group's latest step."""
-        self.send(Position(self._group, incarnation, training, step, directory))
+        self.send(Position(self._group, incarnation, training, step, directory, is_blocked))
 
     def exiting(
         self,

@@ -82,6 +82,8 @@ class GroupStatus:
 
     The time is set when the group leaves the job on request. Otherwise the value is infinite.
     """
+    blocked: tuple[int, float] | None = None
+    """The group's step and the time at which it began to wait for its peers, if it has in this step."""
     why: str = ""
     why_since: float = 0.0
     reported: set[str] = field(default_factory=set)
@@ -147,7 +149,11 @@ class StatusTracker:
             return []
         if not group.replaced or getattr(message, "incarnation", "") != group.replaced:
             group.view = _updated(group.view, message)
-        if isinstance(message, Position | Alone):
+        if isinstance(message, Position):
+            if group.blocked is None or group.blocked[0] != message.step:
+                group.blocked = (message.step, now) if message.is_blocked else None
+            return []
+        if isinstance(message, Alone):
             return []
         if isinstance(message, Saved):
             self._saving.receive(message)
@@ -165,8 +171,8 @@ class StatusTracker:
             self._totals = max(known, key=lambda totals: totals.time, default=None)
             group.overdue_at = now + LEFT_S if group.view.asked else math.inf
             return []
-        if group.trains:
-            group.trains, group.out_since = False, now
+        if group.trains:  # The pause has begun with the collective that failed, not with its failure.
+            group.trains, group.out_since = False, now if group.blocked is None else group.blocked[1]
         if _kind(message.why) != _kind(group.why):
             group.why_since = now
         group.why = message.why
@@ -190,6 +196,7 @@ class StatusTracker:
         lost = group.missed and step < known and not any(g.trains for g in self.groups.values())
         group.trains, group.missed, group.step, group.why = True, False, step, ""
         group.reported.clear()
+        group.blocked = None
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
         if lost:
             lines.append(

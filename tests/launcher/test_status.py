@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ftkit.core.goodput import Totals
-from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Training, Waiting
+from ftkit.keeper.status_pipe import EtcdProbe, Exiting, Position, QuorumFormed, Training, Waiting
 from ftkit.launcher.status import REPORT_AFTER_S, SETTLED_S, StatusTracker
 
 LATER = REPORT_AFTER_S + SETTLED_S
@@ -104,6 +106,18 @@ def test_a_long_wait_and_its_end_are_reported() -> None:
     status.receive(Waiting("a", "0 of at least 2 replica groups are ready"), 25.0)
     assert not status.tick(25.0 + LATER), "only the numbers differ"
     assert status.receive(Training("a", 50), 32.0) == ["a: training again at step 50, after 12 s"]
+
+
+@pytest.mark.parametrize(("blocked_after", "pause"), [(49, "22 s"), (48, "12 s")])
+def test_a_pause_includes_the_wait_in_the_collective_that_failed(blocked_after: int, pause: str) -> None:
+    """The group asks for a quorum only when that wait has ended. A wait in an earlier step does not count."""
+    status = begun("a")
+    for now in (10.0, 15.0):
+        status.receive(Position("a", "i", 0, blocked_after, None, is_blocked=True), now)
+    status.receive(Position("a", "i", 0, 49, None), 19.9)
+    status.receive(Waiting("a", "waiting for b of quorum 1 to stop"), 20.0)
+    assert status.tick(20.0 + LATER)
+    assert status.receive(Training("a", 50), 32.0) == [f"a: training again at step 50, after {pause}"]
 
 
 def test_short_waits_are_not_reported() -> None:
