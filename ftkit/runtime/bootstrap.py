@@ -25,7 +25,7 @@ from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
 from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
-from ftkit.groups.store import RendezvousStore
+from ftkit.groups.store import RendezvousStore, join_address
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
@@ -172,7 +172,9 @@ class Bootstrap:
                 f"a replica group of {settings.group_world_size} ranks needs MASTER_ADDR and MASTER_PORT: "
                 "start it with torchrun, or with `ftkit launch --nproc-per-group`"
             )
-        url = "env://" if agent_store() else f"tcp://{settings.master_addr}:{settings.master_port}"
+        url = (
+            "env://" if agent_store() else f"tcp://{join_address(settings.master_addr, settings.master_port)}"
+        )
         found = rendezvous(url, settings.group_rank, settings.group_world_size)
         store, _, _ = next(found)
         self._group_store = store
