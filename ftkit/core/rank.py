@@ -619,6 +619,10 @@ class Rank:
         """
         self._serves_from = self.version.step + SERVES_AGAIN
 
+    def refuse_joins(self) -> None:
+        """Block joins until the next step has been committed, because the script has asked for that."""
+        self._serves_from = max(self._serves_from, self.version.step + 1 + (self.phase is Phase.APPLYING))
+
     @property
     def _cannot_serve(self) -> bool:
         return self.version.step < self._serves_from

@@ -120,6 +120,7 @@ class Quorums:
         """The features that take part in quorums and steps, in the order in which they are called."""
         self.progress = ProgressReporter()
         self.timer = StepTimer()
+        self._quorum_timeout_s = settings.quorum_timeout
         self._salvage_wait_s = 0.0
         self._handover_ends_at = math.inf
         self._timeline = timeline
@@ -335,6 +336,19 @@ class Quorums:
         if until is None:
             self.progress.return_to_script()
 
+    @contextmanager
+    def restricted(self, timeout_s: float | None, *, admits: bool) -> Iterator[None]:
+        """Replace `quorum_timeout` in a block that begins a step. Without `admits`, no replica joins."""
+        self._quorum_timeout_s = self.settings.quorum_timeout if timeout_s is None else timeout_s
+        if not admits:
+            self.rank.refuse_joins()
+        try:
+            yield
+        finally:
+            self._quorum_timeout_s = self.settings.quorum_timeout
+        if not admits:  # A heal may have changed the step.
+            self.rank.refuse_joins()
+
     def take_salvage_wait(self) -> float:
         """Return and reset the seconds spent waiting for a new quorum in the middle of a step."""
         seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
@@ -425,7 +439,7 @@ class Quorums:
                 asked, version, unreached = now, rank.version, self._want(offered)
             if self.settings.catch_up and mailbox.waiting.startswith(ev.SPARE):
                 counted_from = now  # This setting promises a spare for as long as the job trains.
-            limit = self.settings.quorum_timeout
+            limit = self._quorum_timeout_s
             if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
                 served_s = max(0.0, self._holder_seen_at - counted_from)
                 limit = min(limit, served_s + self.settings.takeover_after)
@@ -493,7 +507,7 @@ class Quorums:
             self.connections.meet(quorum, self.offers[quorum.id].records)
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
-            timeout = self.settings.quorum_timeout if rank.joins else None
+            timeout = self._quorum_timeout_s if rank.joins else None
             parts = [(feature, feature.greeting()) for feature in self.features]
             more = [number for _, part in parts for number in part]
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
