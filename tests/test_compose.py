@@ -115,7 +115,7 @@ def test_the_variables_are_settings_and_fit_together(name, monkeypatch):
     variables = environment(name)
     known = {variable for field in FIELDS for variable in field.variables}
     assert {key for key in variables if key.startswith("FTKIT_")} <= {*known, "FTKIT_DEBUG"}
-    monkeypatch.setattr(config.addresses, "_local_address", lambda host, port: "172.18.0.7")
+    monkeypatch.setattr(config.addresses, "local_address", lambda host, port: "172.18.0.7")
     settings = Settings.resolve(variables)
     assert settings.etcd == tuple(f"http://{n}:2379" for n in ETCDS)
     assert settings.token is None

@@ -196,7 +196,7 @@ def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
     answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
 
     def look_up(host: str, port: int) -> None:
-        answers.put(_local_address(host, port))
+        answers.put(local_address(host, port))
 
     waiting = 0
     for number, target in enumerate(hosts, 1):
@@ -211,7 +211,7 @@ def _source(hosts: Sequence[tuple[str, int]]) -> str | None:
     return None
 
 
-def _local_address(host: str, port: int) -> str | None:
+def local_address(host: str, port: int) -> str | None:
     """Return the local IP address that the kernel would use to reach `host`, or None.
 
     The function finds the address by connecting a UDP socket, which sends no packet.

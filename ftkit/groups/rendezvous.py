@@ -18,6 +18,8 @@ from ftkit.groups.link import StoreLink
 from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.sockets import leak
 from ftkit.groups.threads import TorchThread
+from ftkit.groups.torch_inside import Store
+from ftkit.groups.torch_link import TorchStoreLink
 
 _FREE_LATER_S = 0.2
 _lingering = threading.Lock()
@@ -38,7 +40,7 @@ class Attempt:
     def __init__(
         self,
         build: Callable[[Attempt], Session],
-        store: str,
+        store: str | Store,
         prefix: str,
         rank: int,
         size: int,
@@ -52,7 +54,8 @@ class Attempt:
         self.size = size
         self.timeout_s = timeout_s
         self.deadline = time.monotonic() + timeout_s
-        self.link = StoreLink(store)
+        # Only the address of ftkit's own store has a token.
+        self.link = StoreLink(store) if isinstance(store, str) and "#" in store else TorchStoreLink(store)
         self.phase = f"the store at {self.link.address} does not answer; its host is dead, frozen or cut off"
         self.given_up: str | None = None
         self.error: Exception | None = None

@@ -94,9 +94,7 @@ def test_the_current_address_is_kept_until_the_host_loses_it(host):
 
 
 def test_a_failure_of_dns_does_not_move_a_replica_to_the_default_route(host, monkeypatch):
-    monkeypatch.setattr(
-        addresses, "_local_address", lambda name, port: None if name == "etcd" else "10.1.0.5"
-    )
+    monkeypatch.setattr(addresses, "local_address", lambda name, port: None if name == "etcd" else "10.1.0.5")
     current = Address("fd00:2::5", "fd00:2::5")
     assert AddressRule(etcd=("http://etcd:2379",)).find(current) == current
 
@@ -110,6 +108,6 @@ def test_the_name_of_a_lost_etcd_server_does_not_delay_the_start(monkeypatch):
             return None if started.wait(60) else "10.0.0.1"
         return "10.9.8.7"
 
-    monkeypatch.setattr(addresses, "_local_address", route)
+    monkeypatch.setattr(addresses, "local_address", route)
     assert Settings.resolve({"FTKIT_ETCD": "lost:1,alive:1"}).bind == "10.9.8.7"
     started.set()

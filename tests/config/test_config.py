@@ -311,7 +311,7 @@ def test_a_replica_listens_on_loopback_only_if_all_etcd_endpoints_are_local():
 
 def test_an_address_is_found_without_a_route_or_a_host_name(monkeypatch, caplog):
     """Resolving the settings must not fail on a host name that DNS does not know yet."""
-    monkeypatch.setattr(config.addresses, "_local_address", lambda host, port: None)
+    monkeypatch.setattr(config.addresses, "local_address", lambda host, port: None)
     with caplog.at_level(logging.WARNING):
         assert resolve(etcd="http://nowhere.invalid:2379").bind == "127.0.0.1"
     assert "no network interface" in caplog.text
@@ -319,7 +319,7 @@ def test_an_address_is_found_without_a_route_or_a_host_name(monkeypatch, caplog)
 
 def test_the_interface_that_leads_to_etcd_is_the_one_to_listen_on(monkeypatch):
     routes = {"second": "10.9.8.7"}
-    monkeypatch.setattr(config.addresses, "_local_address", lambda host, port: routes.get(host))
+    monkeypatch.setattr(config.addresses, "local_address", lambda host, port: routes.get(host))
     settings = resolve(etcd="first:1,second:2")
     assert (settings.bind, settings.advertise) == ("10.9.8.7", "10.9.8.7")
     everywhere = resolve(etcd="first:1,second:2", bind="0.0.0.0")
