@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
+    from ftkit.keeper.membership import Membership, Quorum
     from ftkit.local.diloco import DiLoCo
     from ftkit.local.local_sgd import LocalSGD
     from ftkit.loop.savepoint import Savepoint
@@ -42,9 +43,11 @@ _HOMES = {
     "Left": "ftkit.errors",
     "LocalSGD": "ftkit.local.local_sgd",
     "Manager": "ftkit.manager",
+    "Membership": "ftkit.keeper.membership",
     "Optimizer": "ftkit.algorithms.optimizer",
     "ProcessGroupGloo": "ftkit.groups.gloo",
     "ProcessGroupNCCL": "ftkit.groups.nccl",
+    "Quorum": "ftkit.keeper.membership",
     "Savepoint": "ftkit.loop.savepoint",
     "all_gather": "ftkit.algorithms.gather",
     "average_gradients": "ftkit.algorithms.gradients",
@@ -66,9 +69,11 @@ __all__ = [
     "Left",
     "LocalSGD",
     "Manager",
+    "Membership",
     "Optimizer",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
+    "Quorum",
     "Savepoint",
     "all_gather",
     "average_gradients",

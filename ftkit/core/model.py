@@ -382,6 +382,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A hash of the parameter names, shapes and dtypes of the first member's model."""
     layout: tuple[str, ...] = ()
     """One `name shape dtype` line per model parameter, used to explain a mismatch of `fingerprint`."""
+    membership_only: bool = False
+    """Whether the members use `Membership`. They never share a job with replicas that train."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):

@@ -46,6 +46,11 @@ class Job:
     others: list[str] = field(default_factory=list)
     """The names of some other jobs in etcd, if this job does not exist."""
 
+    @property
+    def membership_only(self) -> bool:
+        """Whether the job's members use `Membership`, and do not train through a manager."""
+        return self.config is not None and self.config.membership_only
+
 
 def decode(value: bytes, kind: type[T]) -> T | str:
     """Return the decoded value, or an error message if it cannot be decoded."""

@@ -161,6 +161,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """How many nodes and spare hosts are alive, if the job may have spare hosts."""
     faults: Sequence[Fault] = ()
     """The newest faults, as `ftkit report` lists them."""
+    membership_only: bool = False
+    """Whether the members use `Membership`. Such a job has no steps, and is `training` in a quorum."""
 
 
 class Report(Summary, frozen=True, kw_only=True):
@@ -262,7 +264,7 @@ def report(
         is_spoiled = job.checkpoint is not None and job.checkpoint.non_finite
         end, reason = ending(job.finished, exit_of_writer(view), non_finite=is_spoiled)
     version, reported_at = dater.newest(job)
-    step = None if version is None else version.step
+    step = None if version is None or job.membership_only else version.step
     members = _members(job, view, policy, step, wall)
     rate = _rate(state, members)
     members = tuple(m if m.steps_per_s is None else _with_rate(m, rate) for m in members)
@@ -296,6 +298,7 @@ def report(
             policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())
         ),
         ending=end,
+        membership_only=job.membership_only,
     )
 
 
@@ -464,7 +467,7 @@ def _members(job: Job, view: View, policy: Policy, step: int | None, wall: float
     entries = () if job.quorum is None else job.quorum.members
     # All members share one heal plan. Computing it per member would take quadratic time.
     part = plan(job.quorum, entries[0].replica_id) if job.quorum is not None and entries else None
-    healing = frozenset(() if part is None else part.healing)
+    healing = frozenset(() if part is None or job.membership_only else part.healing)
     inside = [
         _member(job, view, s.replica_id, s, rank, part if s.replica_id in healing else None, step)
         for rank, s in enumerate(entries)

@@ -79,7 +79,8 @@ def table(rows: Sequence[Sequence[str]]) -> list[str]:
 
 def headline(summary: Summary, now: float) -> str:
     """Summarize a job's status in one line."""
-    head = f"job {summary.job}: {summary.state}"
+    state = "running" if summary.membership_only and summary.state == "training" else summary.state
+    head = f"job {summary.job}: {state}"
     if summary.epoch:
         age = "" if summary.epoch_time is None else f" for {duration(max(0.0, now - summary.epoch_time))}"
         why = f" ({summary.epoch_reason})" if summary.epoch_reason else ""
@@ -108,11 +109,11 @@ def render(report: Report) -> str:
         live = (
             count(num, "replica group") if num > expected else f"{num} of {count(expected, 'replica group')}"
         )
-        lines.append(
-            f"  {live} live, at least {report.min_replicas} must be in a quorum "
-            "(the set that trains together)"
-        )
+        meaning = "" if report.membership_only else " (the set that trains together)"
+        lines.append(f"  {live} live, at least {report.min_replicas} must be in a quorum{meaning}")
         cells = columns(report.members, report.time, local=report.local)
+        if report.membership_only:
+            cells = {name: cells[name] for name in ("rank", "replica", "address", "process", "note")}
         lines += ["", *table([tuple(cells), *zip(*cells.values(), strict=True)])]
     for title, items in (
         ("newest faults", fault_table(report.faults)),

@@ -24,11 +24,13 @@ from typing import IO
 
 import msgspec
 
+from ftkit.config import Settings
 from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.etcd import metrics
 from ftkit.etcd.login import login_file, require_login
 from ftkit.etcd.ports import free_ports, is_free
 from ftkit.etcd.settings import EtcdSettings
+from transport.threads import start_daemon
 
 PORT_S = 30.0
 _PEER_SOCKET = "localhost:0"
@@ -467,3 +469,17 @@ def _ask(port: int, path: str) -> str:
     """
     url = f"http://127.0.0.1:{port}"
     return metrics.page(EtcdSettings(endpoints=(url,), timeout_s=1.0), url, path)
+
+
+@contextlib.contextmanager
+def reachable(settings: Settings) -> Iterator[Settings]:
+    """Yield settings that contain the addresses of the etcd servers.
+
+    With `FTKIT_ETCD=embedded`, this starts the local etcd server, or finds it if it is already running.
+    """
+    if not settings.embedded:
+        yield settings
+        return
+    with Embedded() as embedded:
+        start_daemon("ftkit-etcd", embedded.keep_running)
+        yield settings.replace(etcd=",".join(embedded.endpoints))

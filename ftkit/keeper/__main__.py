@@ -13,20 +13,18 @@ import os
 import select
 import signal
 import sys
-from collections.abc import Iterator
 
 import msgspec
 
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.embedded import Embedded
+from ftkit.etcd.embedded import reachable
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.first_contact import FirstContact
 from ftkit.keeper.keeper import Keeper
 from ftkit.keeper.messages import StartReply, StartRequest
 from ftkit.telemetry.logs import Origin, PlainFormatter, use_json
-from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +44,7 @@ def main() -> int:
     origin = _start_logging(request.settings)
     with contextlib.ExitStack() as stack:
         try:
-            settings = stack.enter_context(_reachable(request.settings))
+            settings = stack.enter_context(reachable(request.settings))
             etcd = stack.enter_context(Etcd(etcd_settings(settings)))
             keeper = Keeper(request, etcd, contact.answered_at(settings))
         except FtkitError as error:
@@ -67,20 +65,6 @@ def _start_logging(settings: Settings) -> Origin:
     if settings.log_format == "json":
         use_json(origin, stdout=False)
     return origin
-
-
-@contextlib.contextmanager
-def _reachable(settings: Settings) -> Iterator[Settings]:
-    """Yield settings that contain the addresses of the etcd servers.
-
-    With `FTKIT_ETCD=embedded`, this starts the local etcd server, or finds it if it is already running.
-    """
-    if not settings.embedded:
-        yield settings
-        return
-    with Embedded() as embedded:
-        start_daemon("ftkit-etcd", embedded.keep_running)
-        yield settings.replace(etcd=",".join(embedded.endpoints))
 
 
 def _answer(reply: StartReply) -> None:

@@ -15,6 +15,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 
@@ -144,7 +145,8 @@ class CoreDriver:
     def post(self, item: Item) -> None:
         """Queue an item for in-order handling on the event loop. This method is thread-safe."""
         self._inbox.append(item)
-        self._loop.call_soon_threadsafe(self._take_next)
+        with suppress(RuntimeError):  # The loop is closed, but a thread has not stopped yet.
+            self._loop.call_soon_threadsafe(self._take_next)
 
     def _take_next(self) -> None:
         self._check_staleness()
