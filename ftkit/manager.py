@@ -84,7 +84,7 @@ class Manager(DeprecatedManagerNames):
         min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
-        user_data: a few strings that the other members can read.
+        user_data: a few strings that the other members can read with the method `user_data`.
         handle_sigterm: whether to leave the job gracefully at the next step boundary after SIGTERM.
         settings: any field of `ftkit.config.Settings`, such as `etcd`, `job` or `replica_id`.
 
@@ -135,7 +135,8 @@ class Manager(DeprecatedManagerNames):
         self.replica_id = self.settings.replica_id
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
-        self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
+        self._user_data = dict(user_data or {})
+        self._engine = Engine(self.settings, pg, own, self._user_data)
         self._driver = self._engine.driver
         self._loops = _follow_loops(self._engine)
         self._standing = self._engine.standing
@@ -502,6 +503,15 @@ class Manager(DeprecatedManagerNames):
                 raise it too.
         """
         return self._standing.members()
+
+    def user_data(self) -> dict[str, dict[str, str]]:
+        """Return what each of the `members` has passed as `user_data`, by its name.
+
+        The data of a group is that of its rank 0. The result is empty while this replica rehearses, because
+        it has not met its peers yet; see `iteration_counts`.
+        """
+        found = self._standing.user_data()
+        return {self.replica_id: dict(self._user_data)} if self.settings.alone else found
 
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the current step."""

@@ -42,6 +42,14 @@ class Standing:
         self.need_quorum()
         return self._step.quorums.members()
 
+    def user_data(self) -> dict[str, dict[str, str]]:
+        """Return the `user_data` of each member by its name. A replica that rehearses knows none."""
+        self.need_quorum()
+        offer = self._step.quorums.offers.get(self.quorum_id)
+        if offer is None:
+            return {}
+        return {name: dict(offer.records[name].user_data) for name in self.members()}
+
     def participating_rank(self) -> int:
         """Return this replica group's rank in the current step.
 
