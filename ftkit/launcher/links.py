@@ -213,19 +213,19 @@ class OtherNode:
             self.close()
             self._dial_at = max(self._dial_at, time.monotonic() + _RETRY_S)
             refusal = (
-                "it has a different job name, run id, replica id or token. If another job uses port "
-                f"{self._rendezvous.own.port} of {self._first_host}, choose another port. If the nodes are "
+                "it has a different job name, run id, replica id or token, or an older release of ftkit. If "
+                f"another job uses that port of {self._first_host}, choose another port. If the nodes are "
                 "separate Slurm jobs, give all the same --run-id and --replica-id"
             )
             return [(0, Lost(refusal, True) if isinstance(error, net.Refused) else Lost(str(error)))]
 
     def _connect(self) -> net.Connection:
-        """Try both accesses. If both fail, raise the error of the first."""
+        """Try both accesses. A refusal says more than a port on which nothing listens."""
         try:
             return self._dial(self._rendezvous.own)
         except ConnectionError:
             if self._rendezvous.offered != self._rendezvous.own:
-                with contextlib.suppress(OSError):
+                with contextlib.suppress(ConnectionRefusedError):
                     return self._dial(self._rendezvous.offered)
             raise
 

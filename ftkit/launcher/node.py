@@ -19,7 +19,7 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from ftkit.config import Settings
-from ftkit.config.release import UNTOLD, release
+from ftkit.config.release import describe_mix, release
 from ftkit.core.exits import Failure, Kind
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.keeper.processes import describe_code
@@ -224,10 +224,7 @@ class NodeMachine:
         flags, _, theirs = hello.flags.partition(_RELEASE)
         why = f"node {node} has {flags}, but node 0 has {self._spec.flags}"
         if theirs != release():
-            why = (
-                f"node {node} has ftkit {theirs or UNTOLD}, but node 0 has ftkit {release()}; install the "
-                "same release on all nodes of the group"
-            )
+            why = describe_mix(f"node {node}", theirs, "node 0", release())
         end = Exit(FINAL_EXIT, why, is_replaced=True)
         is_new = not any(one.history.starts for one in (self.hello, *self._hellos.values()))
         if not hello.history.starts:
