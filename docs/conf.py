@@ -42,6 +42,7 @@ docs/nvidia-resiliency
 :hidden:
 docs/operations
 docs/torchrun
+docs/sweeps
 docs/schedulers
 docs/one-group
 docs/preemptible

@@ -52,7 +52,7 @@ from ftkit.config import (
 )
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
-from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
+from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.settings import given
 from ftkit.config.values import (
     DEFAULT_PORT,
@@ -178,7 +178,9 @@ def run(args: argparse.Namespace) -> int:
 
 def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
     # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
-    environ = {k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME)}
+    environ = {
+        k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME, DERIVED_NAME)
+    }
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
     if args.rdzv_id:
@@ -227,6 +229,8 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
+        if not (_is_named(args) or _expects_peers(args)):
+            shared[DERIVED_NAME] = "1"
         if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1

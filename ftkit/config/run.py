@@ -16,6 +16,8 @@ LAUNCH_TIME = "FTKIT_LAUNCH_TIME"
 """The variable in which `ftkit launch` passes its own start time to the processes that it starts."""
 RUN_TIME = "FTKIT_RUN_TIME"
 """The variable in which `ftkit run` does the same. It counts only for a job with `checkpoint_dir`."""
+DERIVED_NAME = "FTKIT_DERIVED_NAME"
+"""The variable with which `ftkit run` says that the user has named no replica, and has asked for no peers."""
 
 
 def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:

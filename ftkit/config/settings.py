@@ -22,7 +22,7 @@ from ftkit.config import values
 from ftkit.config.addresses import GLOO_INTERFACES, AddressRule
 from ftkit.config.checks import clashes
 from ftkit.config.environment import cleaned, unknown_variables
-from ftkit.config.run import LAUNCH_TIME, RUN_TIME, resumable, run_of
+from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, resumable, run_of
 from ftkit.config.values import Reader
 from ftkit.core.hang import SECTION_TIMEOUTS
 from ftkit.core.model import Policy, Run
@@ -361,7 +361,7 @@ class Settings(DeprecatedSettingsNames):
         environ = cleaned(os.environ if environ is None else environ)
         problems = [values.unknown(name, _BY_NAME) for name in explicit if name not in _BY_NAME]
         variables = [field.variables[0] for field in FIELDS]
-        own = (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG, FORCED)
+        own = (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, DERIVED_NAME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG, FORCED)
         for message in unknown_variables(environ, variables, own):
             logger.warning("%s", message)
         found: dict[str, Any] = {}

@@ -17,6 +17,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from ftkit.core.exits import Failure, Kind
+from ftkit.core.experiment import Experiment
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
 from ftkit.core.protocol import common_revision
 
@@ -64,6 +65,8 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
     """How many groups have started, if the script's setup has waited in vain for the others. Otherwise 0."""
     reached_at: float = math.inf
     """When etcd has answered this host during the script's setup; see `View.reached_at`."""
+    experiment: Experiment | None = None
+    """What the group has been asked to train, unless it has joined before."""
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):

@@ -145,6 +145,7 @@ class JobKeys:
     def __init__(self, job: str, token: str | Callable[[], str | None] | None = None) -> None:
         """Name the keys. Pass a function for a token that is known only after the login to etcd."""
         self._token = token
+        self.job = job
         self.prefix = f"{ROOT}{job}/"
         self.config = self.prefix + "config"
         self.quorum = self.prefix + "epoch"
@@ -165,6 +166,7 @@ class JobKeys:
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
         self.storage = self.prefix + "storage"  # No keeper watches this key either.
+        self.trained = self.prefix + "trained/"  # It sorts after the keys that the dashboard reads.
 
     @property
     def token(self) -> str | None:

@@ -19,6 +19,7 @@ from ftkit.core.protocol import SCHEMA, name_version
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode, read
+from ftkit.keeper.experiments import Experiments
 
 _AGREED = (
     "min_replicas",
@@ -144,6 +145,7 @@ class Admission:
         self._config = config
         self._training = training
         self._takeover = takeover
+        self._experiments: Experiments | None = None
         self.notice_s = notice_s
         """The setting `sigterm_notice`. A predecessor of an earlier release does not say that it has one."""
         self.is_member = False
@@ -151,6 +153,15 @@ class Admission:
 
         A registered group is not refused even if its settings differ from the job's config in etcd.
         """
+
+    def require(self, experiments: Experiments) -> None:
+        """Admit the group only after this comparison with the job."""
+        self._experiments = experiments
+
+    @property
+    def first_writes(self) -> list[Put]:
+        """The keys that the group writes when it first registers as a member."""
+        return [self._experiments.write] if self._experiments and self._experiments.write else []
 
     def admit(self) -> Admitted | str:
         """Check this group against the job's config in etcd, and write that config if it is missing.
@@ -160,7 +171,7 @@ class Admission:
         adopts the job secret from that config (invariant I8).
 
         Raises:
-            JobMismatch: live members have agreed on a different config.
+            JobMismatch: live members have agreed on a different config, or train another experiment.
             Overtaken: the other members are in a later training.
             KeeperError: the group was declared dead while it had no keeper.
             EtcdError: etcd is currently unusable.
@@ -170,6 +181,12 @@ class Admission:
                 self._check_alive()
             elif self._training is not None and (busy := self._in_earlier_training(self._training)):
                 return f"waiting for {busy} to finish the previous training run"
+        admitted = self._agree_on_config()
+        if self._experiments is not None and not self._experiments.compare():
+            return "waiting for a lease from etcd"
+        return admitted
+
+    def _agree_on_config(self) -> Admitted:
         while True:
             kv = self._etcd.get(self._keys.config)
             token = self._keys.token  # An embedded etcd's token is known only after a request.

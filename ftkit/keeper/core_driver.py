@@ -29,6 +29,7 @@ from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
 from ftkit.keeper.etcd_writer import EtcdWriter
+from ftkit.keeper.experiments import Experiments
 from ftkit.keeper.messages import Remaining, WhoRemains
 
 Item = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
@@ -77,6 +78,8 @@ class CoreDriver:
         on_error: Callable[[Exception], None],
     ) -> None:
         self._loop = loop
+        self._etcd = etcd
+        self._keys = keys
         self._on_effect = on_effect
         self._on_handled = on_handled
         self._on_admitted = on_admitted
@@ -93,6 +96,7 @@ class CoreDriver:
         self._ready: ev.Ready | None = None
         self._admission: Admission | None = None
         self._admitted: Admitted | None = None
+        self._experiments: Experiments | None = None
         self.lease = LeaseKeeper(
             etcd,
             lease_ttl_s,
@@ -117,6 +121,9 @@ class CoreDriver:
     def join(self, ready: ev.Ready, admission: Admission) -> None:
         """Check that this replica group may join the job, and then register it in etcd as a member."""
         self._ready, self._admission = ready, admission
+        if ready.experiment is not None:
+            self._experiments = Experiments(self._etcd, self._keys, ready.experiment, self.lease)
+            admission.require(self._experiments)
         self.writer.submit(admission)
 
     def announce(self, record: Record) -> None:
@@ -204,7 +211,9 @@ class CoreDriver:
 
     def _handle(self, *events: ev.Event) -> None:
         for effect in self.member.handle(*events, now=time.monotonic()):
-            if isinstance(effect, ev.RankEffect):
+            if isinstance(effect, ev.Leave) and (refusal := self._refusal_to_exit(effect)):
+                self._on_error(refusal)
+            elif isinstance(effect, ev.RankEffect):
                 self._on_effect(effect)
             elif isinstance(effect, ev.WatchTickets):
                 self.watcher.watch_tickets(effect.on)
@@ -213,6 +222,12 @@ class CoreDriver:
         for event in events:
             self.writer.note(event)
             self._on_handled(event)
+
+    def _refusal_to_exit(self, leave: ev.Leave) -> Exception | None:
+        """Return the error for a group that would otherwise report another run's end as its own success."""
+        if leave.what != "finished" or self._experiments is None:
+            return None
+        return self._experiments.refusal_to_exit(self.seen)
 
     # -- periodic checks ---------------------------------------------------------------------------
 

@@ -221,6 +221,8 @@ class EtcdWriter:
         then: list[Op] = [Delete(self._ticket)]
         if ticket is not None:
             then = [Put(self._ticket, encode(ticket), lease)]
+        if admission is not None and is_new and record is not None:
+            then += admission.first_writes
         # All members watch the member key, so write it only if it has changed.
         stays = (self._own.lease, self._own.record) == (lease, record)
         if not stays:

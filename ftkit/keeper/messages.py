@@ -15,6 +15,7 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
+from ftkit.core.experiment import Experiment
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Run
 from ftkit.core.protocol import UNSTATED, Protocol
@@ -94,6 +95,9 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     A replacement keeper learns from this field what the previous keeper told the rank.
     """
     run: Run = Run()
+    release: str = ""
+    experiment: Experiment | None = None
+    """What the replica has been asked to train. Only rank 0 sends it, and only before it has joined."""
     may_skip_training: bool = False
     """Whether the script can skip its current training if the other replicas have already finished it.
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
+from ftkit.config.release import describe_mix
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Record
@@ -47,6 +48,9 @@ class ReplicaGroup:
             return f"rank {hello.rank} is outside the valid range, because group_world_size is {self.size}"
         if hello.rank in self.hellos:
             return f"rank {hello.rank} is already connected to the keeper (pid {self.hellos[hello.rank].pid})"
+        other = next(iter(self.hellos.values()), hello)
+        if other.release != hello.release:
+            return describe_mix(f"rank {hello.rank}", hello.release, f"rank {other.rank}", other.release)
         self.hellos[hello.rank] = hello
         return None
 
@@ -93,7 +97,7 @@ class ReplicaGroup:
         )
         offered = [h.running for h in self.hellos.values() if h.running is not None]
         running = max(offered, key=lambda quorum: quorum.id, default=None)
-        return ev.Ready(record=record, running=running, run=first.run)
+        return ev.Ready(record=record, running=running, run=first.run, experiment=first.experiment)
 
     def hear(self, rank: int, message: ev.Want | ev.Entered | ev.Failed | ev.Leaving) -> None:
         """Record a rank's message. `take_events` returns the resulting events for the group."""

@@ -23,6 +23,7 @@ from torch.distributed.rendezvous import rendezvous
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
+from ftkit.config.release import describe_mix, release
 from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
 from ftkit.groups.store import RendezvousStore, join_address
@@ -31,6 +32,7 @@ from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, Set
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.status_pipe import StatusWriter, Trainer
 from ftkit.runtime.alone import LoneKeeper
+from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
 
@@ -182,6 +184,7 @@ class Bootstrap:
         # Anyone can read torch's store, and both addresses contain a secret.
         secret = settings.token or (host_secret() if settings.is_on_one_host else "")
         if address is not None:
+            store.set(f"{key}/release", release())
             send(
                 store,
                 key,
@@ -197,14 +200,19 @@ class Bootstrap:
                 f"rank {settings.group_rank} of {settings.replica_id} cannot read what rank 0 has sent; give "
                 "all ranks the same FTKIT_TOKEN"
             ) from None
+        theirs = store.get(f"{key}/release").decode() if store.check([f"{key}/release"]) else ""
+        if theirs != release():
+            raise ConfigError(describe_mix(f"rank {settings.group_rank}", release(), "rank 0", theirs))
         self.group_store, keeper = msgspec.json.decode(shared, type=tuple[str, KeeperAddress])
         return keeper
 
     def _hello(self) -> Hello:
         settings = self._settings
         first = settings.group_rank == 0
+        experiment = None
         if first and self._mailbox.welcome is None:  # a replacement keeper gets the same layout
             self._layout = self._state.layout()
+            experiment = own_experiment(settings, self._state.optimizers(), self.training)
         return Hello(
             rank=settings.group_rank,
             pid=os.getpid(),
@@ -219,6 +227,8 @@ class Bootstrap:
             trains_locally=self._state.beside_training,
             has_copies=self._state.has_copies,
             run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
+            release=release(),
+            experiment=experiment,
             may_skip_training=self.may_skip_training,
             planned_replicas=self._planned_replicas,
             protocol=PROTOCOL,

@@ -54,6 +54,23 @@ class Hyperparameters:
         }
 
 
+def as_constructed(optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, str]:
+    """Return the names and values of the hyperparameters that a script has chosen, before any schedule."""
+    found = {}
+    for number, optimizer in enumerate(optimizers):
+        defaults = getattr(optimizer, "defaults", {})
+        name = type(optimizer).__name__ + (f" (optimizer {number})" if number else "")
+        # An optimizer with state may come from the script's own checkpoint, which has changed its groups.
+        for kind, groups in (
+            ("", () if optimizer.state else optimizer.param_groups),
+            ("default ", [defaults]),
+        ):
+            for key in _compared(tuple(defaults)) if groups else ():
+                values = _plain((group.get(f"initial_{key}", group.get(key)) for group in groups), True)
+                found[f"{kind}{key} of {name}"] = ", ".join(map(str, dict.fromkeys(values)))
+    return found
+
+
 def differences(members: Iterable[tuple[str, Mapping[str, str]]]) -> list[str]:
     """Describe each hyperparameter that differs, given the members' ids and their results of `named`."""
     holders: dict[str, dict[str, str]] = {}

@@ -1,0 +1,51 @@
+"""Describe what this process has been asked to train, so that its keeper can compare that with the job."""
+
+from __future__ import annotations
+
+import hashlib
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+
+from ftkit.config import REPLICA_INDEX, Settings, child_environment, is_set, launch_pipe, own_run
+from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME
+from ftkit.core.experiment import Experiment
+from ftkit.runtime.state.hyperparameters import as_constructed
+
+_LONGEST = 60
+
+
+def own_experiment(
+    settings: Settings, optimizers: Sequence[torch.optim.Optimizer], training: int
+) -> Experiment:
+    """Return this replica's experiment. Call this before the replica receives any state."""
+    environ = child_environment()
+    script, *arguments = sys.argv or [""]
+    return Experiment(
+        replica_id=settings.replica_id,
+        run_id=own_run(settings.run_id).id,
+        has_given_run=bool(settings.run_id),
+        launch=environ.get(LAUNCH_TIME) or environ.get(RUN_TIME, ""),
+        is_named=settings.job != "default" or _has_named_replica(settings),
+        training=training,
+        command=_hash(repr([Path(script).name, *arguments, settings.checkpoint_dir])),
+        options={name: _short(text) for name, text in as_constructed(optimizers).items()},
+    )
+
+
+def _has_named_replica(settings: Settings) -> bool:
+    if DERIVED_NAME in child_environment():  # The name and the number of replicas are the launcher's.
+        return settings.replica_id != launch_pipe()[1]
+    has_name = is_set("replica_id") or settings.replica_id != socket.gethostname()
+    return has_name or REPLICA_INDEX in child_environment() or settings.planned_replicas > 1
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}... ({_hash(text)})"
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]

@@ -1,0 +1,87 @@
+"""A keeper compares its replica with the job through a real etcd."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from ftkit.core.experiment import Experiment
+from ftkit.core.model import Finished
+from ftkit.errors import JobMismatch
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.keys import JobKeys, encode
+from ftkit.etcd.settings import EtcdSettings
+from ftkit.keeper.experiments import Experiments
+
+
+class Job:
+    """The keys of a job, and the writes that its keepers would make."""
+
+    def __init__(self, etcd, name):
+        self.etcd, self.keys, self.leases = etcd, JobKeys(name), []
+
+    def start(self, name, rate, *, registers=True, **more):
+        self.leases.append(lease := self.etcd.grant(60))
+        own = Experiment(replica_id=name, options={"lr": rate}, **more)
+        experiments = Experiments(self.etcd, self.keys, own, SimpleNamespace(id=lease))
+        assert experiments.compare()
+        if registers:
+            self.etcd.txn([], [experiments.write])
+            self.etcd.put(self.keys.member_of(name), b"{}", lease)
+        return experiments
+
+    def finish(self, by):
+        self.end = Finished(version=(1, len(self.leases)), by=by)
+        self.etcd.put(self.keys.finished, encode(self.end))
+        self.leave()
+
+    def leave(self):
+        while self.leases:
+            self.etcd.revoke(self.leases.pop())
+
+    def is_late(self, name, rate, **more):
+        seen = SimpleNamespace(finished=self.end, departed={}, quorum=None, entry=lambda name: None)
+        refusal = self.start(name, rate, **more).refusal_to_exit(seen)
+        self.leave()
+        return refusal is None
+
+
+@pytest.fixture
+def keys(etcd_url, job):
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        yield Job(etcd, job)
+
+
+@pytest.mark.parametrize("registers", [False, True])
+def test_a_second_experiment_is_refused_even_if_both_start_at_once(keys, registers):
+    keys.start("a", "0.1", registers=registers)
+    for _ in range(2):  # The refused start must not count as a member's earlier start.
+        with pytest.raises(JobMismatch, match=r"lr is 0\.2 here, and 0\.1 in a"):
+            keys.start("b", "0.2")
+    keys.leave()
+    keys.start("b", "0.2")
+
+
+def test_a_member_that_returns_with_another_rate_gets_a_warning(keys, caplog):
+    keys.start("a", "0.1")
+    keys.start("b", "0.1")
+    keys.etcd.revoke(keys.leases.pop())
+    assert not caplog.text
+    keys.start("b", "0.2")
+    assert "and takes its weights and hyperparameters" in caplog.text
+
+
+def test_a_new_run_is_refused_each_time_and_a_crashed_member_still_exits(keys):
+    keys.start("a", "0.1", is_named=True)
+    keys.start("b", "0.1", is_named=True)
+    keys.finish(by="a")
+    assert [keys.is_late(name, "0.2", is_named=True) for name in "aacc"] == [False] * 4
+    assert [keys.is_late(name, "0.1", is_named=True) for name in "abc"] == [True] * 3
+    assert [keys.is_late(name, "0.1") for name in "abc"] == [False, True, False]
+
+
+def test_an_earlier_end_does_not_count_against_a_replica_of_the_next_run(keys):
+    keys.start("a", "0.1")
+    keys.finish(by="a")
+    experiments = keys.start("a", "0.2")
+    later = Finished(version=(2, 9), by="b")
+    assert experiments.refusal_to_exit(SimpleNamespace(finished=later)) is None
