@@ -9,21 +9,16 @@ parameters, so these are copied all the same:
 
 The first write to any other frozen parameter cannot be undone. `restore` warns if it meets such a write.
 
-A GAN takes a savepoint in every iteration, and its forward pass should not wait for a copy to the host. A
-recurring savepoint therefore keeps small tensors, and `DEVICE_BYTES` of large ones, on their GPU. It copies
-the others on a second stream, for which only the first update waits.
-
-That copy is right only if nothing writes to the tensor before that update. Each savepoint therefore compares
-checksums from its start and from that update. A tensor takes the second stream once it has passed that check,
-and never again after it has failed. Here too, `restore` warns if it meets a first write.
+A GAN takes a savepoint in every iteration, and the CPU should not wait for a copy to the host. A recurring
+savepoint therefore keeps small tensors, and `DEVICE_BYTES` of large ones, on their GPU. It queues the copies
+of the others on the current stream. On another stream, they would race with the iteration's first writes.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -33,12 +28,11 @@ from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from ftkit.checkpoint.share import CHUNK_BYTES, identity
-from ftkit.checkpoint.torch_inside import version_of
 from ftkit.loop.savepoint import Savepoint, overwrite
 from ftkit.runtime.state.digest import QueuedSums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from transport.state.boxes import Box, pieces
-from transport.state.staging import beside_training, wait_for_device
+from transport.state.staging import wait_for_device
 from transport.state.tensors import is_ordinary
 
 logger = logging.getLogger(__name__)
@@ -48,20 +42,17 @@ DEVICE_BYTES = 64 << 20
 _LARGE = 1 << 14
 """The number of elements from which a checksum is cheaper than a copy."""
 _NOT_UNDONE = (
-    "an iteration that must be repeated has written to %d tensors that had been constant, or had changed "
-    "only after an update. ftkit had no earlier copy of them, so that write stays. From now on, it copies "
-    "them in time"
+    "an iteration that must be repeated has written to %d tensors that had been constant. ftkit had no "
+    "earlier copy of them, so that write stays. From now on, it copies them in time"
 )
 
 
 class WriteHistory:
-    """Remembers which tensors a script has written to, from one savepoint to the next."""
+    """Remembers which frozen parameters a script has written to, from one savepoint to the next."""
 
     def __init__(self) -> None:
         self._sums: Any = WeakTensorKeyDictionary()
         """The first checksum of each frozen parameter, or None if the script has changed the parameter."""
-        self._is_quiet: dict[object, bool] = {}
-        """Whether each piece of memory has never changed between a savepoint and the first update."""
 
     def constant(self, parts: Sequence[object]) -> list[Tensor]:
         """Return the frozen parameters that the script is not known to change."""
@@ -72,15 +63,6 @@ class WriteHistory:
         if self._sums.setdefault(parameter, sums) != sums:
             self._sums[parameter] = None
         return self._sums[parameter] is None
-
-    def is_quiet(self, memory: Tensor) -> bool:
-        """Return whether earlier iterations have left this memory alone until their first update."""
-        return self._is_quiet.get(identity(memory), False)
-
-    def record(self, memory: Tensor, *, is_quiet: bool) -> None:
-        """Remember whether an iteration has left this memory alone until its first update."""
-        key = identity(memory)
-        self._is_quiet[key] = is_quiet and self._is_quiet.get(key, True)
 
     def forget_values(self) -> None:
         """Accept the next values as unchanged, because a heal replaces the present ones."""
@@ -116,10 +98,6 @@ class HostSavepoint(Savepoint):
         self._frozen_sums = QueuedSums(frozen)
         self._pins = pins
         self._room = DEVICE_BYTES
-        self._is_before_update = True
-        self._large: list[Tensor] = []
-        """The tensors that the running call of `add` has yet to copy from a GPU."""
-        self._transfers: list[_Transfer] = []
         self._known = {identity(tensor): tensor for tensor in plain_tensors(frozen)}
         """The memory that is copied or left out."""
         self._tensors: list[tuple[Tensor, Tensor]] = []
@@ -127,19 +105,7 @@ class HostSavepoint(Savepoint):
         self._pieces: list[tuple[Tensor, Tensor]] = []
         """Each slice of that memory with its copy."""
         if not (pins and any(parameter.is_cuda for parameter in frozen)):
-            self._add_changed()  # Otherwise the checksums arrive during the forward pass.
-
-    def add(
-        self, state: Any, load: Callable[[Any], object] | None = None, *, below: float = math.inf
-    ) -> Savepoint:
-        """Remember a nested state, and return this savepoint."""
-        super().add(state, load, below=below)
-        for device in {memory.device for memory in self._large}:
-            transfer = _Transfer([memory for memory in self._large if memory.device == device], self._history)
-            self._transfers.append(transfer)
-            self._pieces += transfer.pieces
-        self._large = []
-        return self
+            self.before_update()  # Otherwise the checksums arrive during the forward pass.
 
     def _copy(self, value: Any, size: int) -> None:
         if not (torch.is_tensor(value) and is_ordinary(value) and size and all(value.stride())):
@@ -152,10 +118,8 @@ class HostSavepoint(Savepoint):
         self.nbytes += size
         if not (self._pins and memory.is_cuda):
             self._pieces += ((piece, piece.to("cpu", copy=True)) for piece in _split(memory))
-        elif not self._is_before_update:
-            self._pieces += _to_pinned([memory])
         elif not self._copy_on_device(memory):
-            self._large.append(memory)
+            self._pieces += _to_pinned(memory)
 
     def _copy_on_device(self, memory: Tensor) -> bool:
         cost = memory.nbytes if memory.numel() >= _LARGE else 0
@@ -167,14 +131,10 @@ class HostSavepoint(Savepoint):
         return False
 
     def before_update(self) -> None:
-        """Complete the savepoint. Call this method before each update."""
-        for transfer in self._transfers:
-            transfer.finish()
-        self._is_before_update = False
-        self._add_changed()
+        """Copy the parameters that were left out, but that have changed or that an optimizer could update.
 
-    def _add_changed(self) -> None:
-        """Copy the parameters that were left out, but that have changed or that an optimizer could update."""
+        Call this method before each update.
+        """
         sums = self._frozen_sums.get()
         for parameter in [*self._frozen]:
             is_unfrozen = parameter.requires_grad or parameter.grad is not None
@@ -186,8 +146,6 @@ class HostSavepoint(Savepoint):
 
     def restore(self) -> None:
         """Restore the states. The device needs room for only one slice of a tensor."""
-        for transfer in self._transfers:
-            transfer.finish()
         for device in {piece.device for piece, _ in self._pieces}:
             wait_for_device(device)
         for piece, content in self._pieces:
@@ -196,48 +154,8 @@ class HostSavepoint(Savepoint):
             if identity(tensor) != identity(memory):
                 tensor.data = memory
         super().restore()
-        lost = _differing(self._frozen_sums)
-        for transfer in self._transfers:
-            for memory in _differing(transfer.sums):
-                self._history.record(memory, is_quiet=False)
-                lost.append(memory)
-        if lost:
+        if lost := _differing(self._frozen_sums):
             logger.warning(_NOT_UNDONE, len(lost))
-
-
-class _Transfer:
-    """Copies large tensors from one GPU, and finds those that change before the first update."""
-
-    def __init__(self, tensors: list[Tensor], history: WriteHistory) -> None:
-        self._history = history
-        self._device = tensors[0].device
-        self._versions = {memory: version_of(memory) for memory in tensors}
-        """They reveal a write that the script takes back, which the checksums miss."""
-        self.sums = QueuedSums(tensors)
-        self._later_sums: QueuedSums | None = None
-        self.pieces = _to_pinned([memory for memory in tensors if not history.is_quiet(memory)])
-        ready = torch.cuda.current_stream(self._device).record_event()
-        with beside_training(self._device):
-            torch.cuda.current_stream().wait_event(ready)
-            self.pieces += _to_pinned([memory for memory in tensors if history.is_quiet(memory)])
-            self._arrived = torch.cuda.current_stream().record_event()
-
-    def finish(self) -> None:
-        """Make the training stream wait for the copies.
-
-        Only the next call compares the checksums. It follows another backward pass, so they have arrived.
-        """
-        if self._later_sums is None:
-            self._later_sums = QueuedSums(self._versions)
-            torch.cuda.current_stream(self._device).wait_event(self._arrived)
-            for memory, version in self._versions.items():
-                if version_of(memory) != version:
-                    self._history.record(memory, is_quiet=False)
-        elif self._versions:
-            before, after = self.sums.get(), self._later_sums.get()
-            for memory in self._versions:
-                self._history.record(memory, is_quiet=before[memory] == after[memory])
-            self._versions = {}
 
 
 def _differing(sums: QueuedSums) -> list[Tensor]:
@@ -247,10 +165,10 @@ def _differing(sums: QueuedSums) -> list[Tensor]:
     return [tensor for tensor in before if now[tensor] != before[tensor]]
 
 
-def _to_pinned(tensors: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
-    """Queue the copies of the tensors' slices on the current stream, and return each slice with its copy."""
+def _to_pinned(tensor: Tensor) -> list[tuple[Tensor, Tensor]]:
+    """Queue the copies of a tensor's slices on the current stream, and return each slice with its copy."""
     found = []
-    for piece in (piece for tensor in tensors for piece in _split(tensor)):
+    for piece in _split(tensor):
         try:
             content = torch.empty_like(piece, device="cpu", pin_memory=True).copy_(piece, non_blocking=True)
         except RuntimeError:  # No more memory can be pinned.

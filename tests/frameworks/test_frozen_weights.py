@@ -10,9 +10,8 @@ from torch import nn
 import ftkit
 from ftkit.loop import host_savepoint
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
-from tests.emulator.control import busy, costs, emulated
+from tests.emulator.control import costs, emulated
 from tests.frameworks.test_loops import fail, once
-from transport.state.staging import _copy_stream
 
 WIDTH = 128
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
@@ -117,51 +116,22 @@ def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatc
     torch.testing.assert_close([tensor.cpu() for tensor in state], expected, rtol=0, atol=0)
 
 
-def take_savepoint(history, weights):
-    return HostSavepoint(history, [], pins=True).add(weights)
-
-
-@pytest.fixture
-def steady():
-    """A history that has seen one iteration with two updates, and the weights."""
-    history, weights = WriteHistory(), torch.ones(WIDTH, WIDTH, device="cuda")
-    saved = take_savepoint(history, weights)
-    saved.before_update()
-    saved.before_update()
-    return history, weights
-
-
 @pytest.mark.gpu
 @emulated
-def test_only_the_update_waits_for_a_recurring_copy(steady):
-    """A GAN makes this copy in every iteration. It cannot end while the other stream is busy."""
-    history, weights = steady
-    with busy(_copy_stream(weights.device)):
+def test_a_recurring_copy_needs_no_wait_and_undoes_a_first_write_before_the_update(caplog):
+    """A GAN makes this copy in every iteration. On a second stream, the copy would race with that write."""
+    history, weights = WriteHistory(), torch.ones(WIDTH, WIDTH, device="cuda")
+    for writes in (False, False, False, True):
         before = costs()
-        saved = take_savepoint(history, weights)
-        spent = costs() - before
-        assert spent["waits"] == 0
-        assert spent["to host"] < weights.nbytes == spent["beside"]
-        assert weights.sum().item() == weights.numel()
+        saved = HostSavepoint(history, [], pins=True).add(weights)
+        assert costs() - before == {"to host": weights.nbytes}
+        if writes:
+            weights.data.add_(1)
         saved.before_update()
-        assert not torch.cuda.current_stream().query()
-    weights.zero_()
+        saved.before_update()
     saved.restore()
     assert weights.cpu().eq(1).all()
-
-
-@pytest.mark.gpu
-@emulated
-def test_a_first_write_during_the_copy_is_reported_and_the_next_is_undone(steady, caplog, monkeypatch):
-    history, weights = steady
-    monkeypatch.setenv("EMULATED_NCCL_ALLOW", "race")
-    for _ in range(2):
-        with busy(_copy_stream(weights.device)):
-            saved = take_savepoint(history, weights)
-            weights.data.add_(1)
-        saved.restore()
-        assert weights.cpu().eq(2).all()
-        assert caplog.text.count("that write stays") == 1
+    assert not caplog.text
 
 
 @pytest.mark.gpu
