@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
@@ -143,6 +143,10 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         attempt = Attempt(self._build_ahead, store, prefix, rank, size, timeout_s, [])
         attempt.thread.start()
         return attempt
+
+    def has_room_for_next(self) -> bool:
+        """Return whether the device has the memory to connect the next group beside the current one."""
+        return True
 
     def adopt(self, attempt: Attempt) -> None:
         """Replace the current group with the group that a successful `prepare` has connected.
@@ -291,7 +295,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
             session.prune()
         return session.problem() or session
 
-    def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
+    def _launch(self, start: Callable[[Any], Work], kind: Hashable, *, tracked: bool = True) -> Work:
+        """Launch an operation. Operations of one `kind` use the same connections and buffers."""
         with self._lock:
             found = self._usable()
             if isinstance(found, GroupError):
@@ -300,7 +305,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def call_backend(self, collective: str, /, *args: Any, **named: Any) -> Work:
         """Launch the collective of this name with the arguments of torch's own process groups."""
-        return self._launch(lambda backend: getattr(backend, collective)(*args, **named))
+        kind = collective, _magnitude(args)
+        return self._launch(lambda backend: getattr(backend, collective)(*args, **named), kind)
 
     def allreduce(
         self, tensors: Tensors, op: ReduceOp.RedOpType = ReduceOp.SUM, *, timeout_s: float | None = None
@@ -323,7 +329,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def allgather_into_tensor(self, output: torch.Tensor, input: torch.Tensor) -> Work:
         """Gather each rank's input into one tensor, in rank order."""
-        return self._launch(lambda backend: allgather_base(backend, output, input))
+        kind = "allgather_base", _magnitude(input)
+        return self._launch(lambda backend: allgather_base(backend, output, input), kind)
 
     def broadcast(self, tensors: Tensors, root: int = 0) -> Work:
         """Copy the tensors of rank `root` to all ranks."""
@@ -346,7 +353,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """Reduce `input` across all ranks, split the result evenly, and give rank r chunk r in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
-        return self._launch(lambda backend: reduce_scatter_base(backend, output, input, options))
+        kind = "reduce_scatter_base", _magnitude(input)
+        return self._launch(lambda backend: reduce_scatter_base(backend, output, input, options), kind)
 
     def alltoall_single(
         self, output: torch.Tensor, input: torch.Tensor, received: Sequence[int], sent: Sequence[int]
@@ -366,12 +374,19 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         """Send a tensor to rank `dst`."""
         many = _many(tensors)
-        return self._launch(lambda backend: backend.send(many, dst, tag), tracked=False)
+        return self._launch(lambda backend: backend.send(many, dst, tag), ("send", dst), tracked=False)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:
         """Receive a tensor from rank `src`, in place."""
         many = _many(tensors)
-        return self._launch(lambda backend: backend.recv(many, src, tag), tracked=False)
+        return self._launch(lambda backend: backend.recv(many, src, tag), ("recv", src), tracked=False)
+
+
+def _magnitude(value: object) -> int:
+    """Return the bit length of the largest tensor's size in `value`. NCCL selects its algorithm by size."""
+    if isinstance(value, list | tuple):
+        return max(map(_magnitude, value), default=0)
+    return (value.numel() * value.itemsize).bit_length() if isinstance(value, torch.Tensor) else 0
 
 
 def _many(tensors: Tensors) -> list[torch.Tensor]:

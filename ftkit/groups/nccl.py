@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from typing import Any, cast
@@ -31,6 +31,7 @@ from ftkit.groups import torch_nccl
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.communicator import Communicator
 from ftkit.groups.exclusion import Exclusion
+from ftkit.groups.headroom import Headroom
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.store import join_address, split_address
@@ -61,6 +62,9 @@ _REFUSED = (
     "Manager(pg=ftkit.ProcessGroupGloo())"
 )
 
+_CUDA_ERROR = "unhandled cuda error"
+"""NCCL reports a failed allocation with these words."""
+
 
 class _NcclSession(Session):
     def __init__(self, communicator: Communicator, store: Any, attempt: Attempt, timeout_s: float) -> None:
@@ -68,6 +72,8 @@ class _NcclSession(Session):
         self._store = store
         self._timeout_s = timeout_s
         self._communicator = communicator
+        self.kinds: set[Hashable] = set()
+        """The kinds of operations that have been launched, for which NCCL allocates nothing more."""
         TorchThread(self._watch, "ftkit-nccl-clock").start()
 
     def launch(self, start: Callable[[Any], Work], *, tracked: bool) -> Work:
@@ -150,6 +156,7 @@ class ProcessGroupNCCL(ProcessGroup):
         if self._device == torch.device("cuda"):
             self._device = torch.device("cuda", torch.cuda.current_device())
         self._exclusion = Exclusion()
+        self._headroom = Headroom(self._device)
         self._init_s = max(self.timeout_s, _INIT_S)
         torch_nccl.prepare(self._init_s)
         why = torch_nccl.why_no_handle()
@@ -163,6 +170,10 @@ class ProcessGroupNCCL(ProcessGroup):
         """Return the GPU on which this group's collectives run."""
         return self._device
 
+    def has_room_for_next(self) -> bool:
+        """Return whether the GPU has the memory for a second communicator beside the script's peak."""
+        return self._headroom.fits_another()
+
     def _build_ahead(self, attempt: Attempt) -> Session:
         return self._build(attempt, is_ahead=True)
 
@@ -174,31 +185,32 @@ class ProcessGroupNCCL(ProcessGroup):
         orders.
         """
         torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
-        if not self._exclusion.wait_for_aborts(attempt.left_s()):
-            raise GroupError(
-                "cannot create a new NCCL process group, because an aborted collective of an earlier "
-                "quorum is still on the device; restart this process"
-            )
+        self._wait_for_aborts(attempt)
         if attempt.size > 1:
             attempt.meet()
         attempt.extend(self._init_s)
+        if not self.has_room_for_next():  # All ranks have arrived, so none needs the old communicator.
+            attempt.sever_leftovers()
+            self._wait_for_aborts(attempt)
         attempt.phase = _INITIALIZING.format(size=attempt.size)
         store = self._share_store(attempt) if attempt.size > 1 else HashStore()
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
         communicator = Communicator(backend, self._device, self._exclusion)
         try:
-            if is_ahead:
-                self._exclusion.reserve_for_init()
-            attempt.check()
-            # The initialization cannot be aborted. If a member dies meanwhile, this thread blocks until torch
-            # times out, and the next quorum forms in parallel.
-            torch_nccl.initialize(backend, self._device)
+            with self._headroom.kept(lambda: attempt.given_up is None):
+                if is_ahead:
+                    self._exclusion.reserve_for_init()
+                attempt.check()
+                # The initialization cannot be aborted. If a member dies meanwhile, this thread blocks until
+                # torch times out, and the next quorum forms in parallel.
+                torch_nccl.initialize(backend, self._device)
             communicator.handle = torch_nccl.formed(backend)
             attempt.shut_down_parts = communicator.begin_abort
             session = _NcclSession(communicator, store, attempt, self.timeout_s)
             attempt.check()
             if not is_ahead:
                 zero = [torch.zeros(1, device=self._device)]
+                self._headroom.make()  # The script may have filled the cache again.
                 first = communicator.launch(lambda _: backend.allreduce(zero, dist.AllreduceOptions()))
                 session.wrap(first, tracked=True).wait(timedelta(seconds=attempt.left_s()))
                 attempt.check()
@@ -207,10 +219,19 @@ class ProcessGroupNCCL(ProcessGroup):
             communicator.begin_abort()
             if "invalid usage" in str(error):
                 raise GroupError(_REFUSED) from error
+            if _CUDA_ERROR in str(error):
+                self._headroom.note_failure()
             raise
         return session
 
-    def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
+    def _wait_for_aborts(self, attempt: Attempt) -> None:
+        if not self._exclusion.wait_for_aborts(attempt.left_s()):
+            raise GroupError(
+                "cannot create a new NCCL process group, because an aborted collective of an earlier "
+                "quorum is still on the device; restart this process"
+            )
+
+    def _launch(self, start: Callable[[Any], Work], kind: Hashable, *, tracked: bool = True) -> Work:
         """Launch a collective.
 
         An NCCL launch may block. Unlike the base class, this method therefore releases the group's lock
@@ -218,7 +239,16 @@ class ProcessGroupNCCL(ProcessGroup):
         """
         with self._lock:
             found = self._usable()
-        return FailedWork(found) if isinstance(found, GroupError) else found.launch(start, tracked=tracked)
+        if isinstance(found, GroupError):
+            return FailedWork(found)
+        session = cast("_NcclSession", found)
+        if kind not in session.kinds:
+            session.kinds.add(kind)
+            self._headroom.make()
+        work = session.launch(start, tracked=tracked)
+        if _CUDA_ERROR in (session.error or ""):
+            self._headroom.note_failure()
+        return work
 
     def script_waits(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which the training script does not use its own NCCL communicators."""

@@ -14,9 +14,10 @@ using std::string, std::to_string;
 using Clock = std::chrono::steady_clock;
 using Milliseconds = std::chrono::milliseconds;
 
-enum { INTERNAL_ERROR = 3, INVALID_ARGUMENT = 4, INVALID_USAGE = 5, REMOTE_ERROR = 6, IN_PROGRESS = 7 };
+enum { CUDA_ERROR = 1, INTERNAL_ERROR = 3, INVALID_ARGUMENT = 4, INVALID_USAGE = 5, REMOTE_ERROR = 6, IN_PROGRESS = 7 };
 
 struct Aborted {};
+struct OutOfMemory {};
 
 [[noreturn]] inline void crash(const char* why) {
   fprintf(stderr, "emulated NCCL: %s\n", why);
@@ -63,6 +64,7 @@ struct Comm {
   std::map<string, int> num_launched;
   Clock::time_point proxies_started;
   int num_splits = 0;
+  std::atomic<long> memory = 0;
   Comm* parent = nullptr;  // set while a split forms this communicator
 
   Channel bootstrap{*this, "bootstrap", false}, pair_setup{*this, "setup", false};
@@ -71,6 +73,13 @@ struct Comm {
   Comm& used() {
     if (freed) crash("a communicator is used after it was freed");
     return *this;
+  }
+
+  // NCCL allocates its buffers with CUDA's own calls, so torch's cache does not make room (src/include/alloc.h).
+  void allocate() {
+    long bytes = long(setting("EMULATED_NCCL_BUFFERS_MB", 128)) << 20;
+    if (!take_memory(device, bytes)) throw OutOfMemory();
+    memory += bytes;
   }
 
   void check_abort() {

@@ -49,6 +49,7 @@ struct Initialization {
       Activity activity(Activity::INIT, comm, in_background, caller);
       synchronize_device(comm, "initialization");
       if (comm.size > 1) comm.sleep(time);
+      comm.allocate();
     }
     comm.proxies_started = Clock::now();
     if (!lazily)
@@ -80,6 +81,7 @@ void release(Comm& comm, const string& during) {
   record_end(comm);
   join_proxies(comm);
   synchronize_device(comm, during);
+  take_memory(comm.device, -comm.memory.exchange(0));
   comm.freed = true;
 }
 

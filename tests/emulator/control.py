@@ -34,6 +34,13 @@ def busy(*streams: torch.cuda.Stream) -> Iterator[None]:
             library.emulated_release(ctypes.c_void_p(kernel))
 
 
+def fill_cache() -> None:
+    """Let torch's cache take all free memory of the current device, as batches of varying shapes can."""
+    while (size := torch.cuda.mem_get_info()[0] - (32 << 20)) > 32 << 20:
+        with torch.cuda.stream(torch.cuda.Stream()):  # torch reuses a block only on its own stream.
+            torch.empty(min(size, 1 << 30), dtype=torch.uint8, device="cuda")
+
+
 def host_syncs() -> int:
     """Return how often the threads of this process have made a call that waits for a real GPU.
 

@@ -13,11 +13,11 @@
 
 namespace {
 
-enum { NOT_INITIALIZED = 3, INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600, ASSERTION = 710 };
+enum { OUT_OF_MEMORY = 2, NOT_INITIALIZED = 3, INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600, ASSERTION = 710 };
 enum { WAITS, TO_HOST, TO_DEVICE, BESIDE };  // the costs that control.py reads
 enum { PAGEABLE, PINNED, DEVICE };
 enum { GLOBAL, THREAD_LOCAL, RELAXED };  // the modes of a graph capture
-constexpr size_t MEMORY = size_t(16) << 30;
+constexpr size_t MEMORY = size_t(16) << 30;  // The host commits only the pages that are written.
 
 struct Block { size_t size; int kind, device; };
 struct Event { Progress progress; Done done; bool was_queried = false; };
@@ -29,6 +29,7 @@ struct Properties { char name[256], uuid[32]; size_t memory; char unused[64]; in
 auto& lock = *new std::recursive_mutex;
 auto& blocks = *new std::map<const char*, Block, std::greater<>>;
 auto& streams = *new std::map<int, std::vector<Stream*>>;
+auto& used_memory = *new std::map<int, long>;
 auto& captures = *new std::map<Stream*, Capture>;
 thread_local int current_device = 0, last_error = SUCCESS, capture_mode = GLOBAL;
 std::atomic<long> costs[4];
@@ -97,6 +98,7 @@ int allocate(void** pointer, size_t size, int kind) {
   need_context();
   unsafe_call(kind == DEVICE ? "cudaMalloc" : "cudaHostAlloc");
   std::lock_guard held(lock);
+  if (kind == DEVICE && !take_memory(current_device, size)) return last_error = OUT_OF_MEMORY;
   *pointer = aligned_alloc(512, (size + 511) / 512 * 512);
   blocks[static_cast<char*>(*pointer)] = {size, kind, current_device};
   return SUCCESS;
@@ -140,6 +142,11 @@ Stream& stream_of(Stream* handle) {
 std::string device_name() { return visible()[current_device]; }
 
 int device_index() { return current_device; }
+
+bool take_memory(int device, long size) {
+  std::lock_guard held(lock);
+  return used_memory[device] + size <= long(MEMORY) && (used_memory[device] += size, true);
+}
 
 std::vector<Done> work_on(int device) {
   std::lock_guard held(lock);
@@ -199,7 +206,6 @@ int cudaDriverGetVersion(int* version) { return answer(version, 13020); }
 int cudaDeviceGetAttribute(int* value, int, int) { return answer(value, 0); }
 int cudaDeviceCanAccessPeer(int* can, int, int) { return answer(can, 0); }
 int cudaDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0:%d:0.0", device) < 0; }
-int cudaMemGetInfo(size_t* free, size_t* all) { REFUSE_IF_UNUSABLE; return need_context(), answer(free, *all = MEMORY); }
 int cuDevicePrimaryCtxGetState(int device, unsigned*, int* active) { return answer(active, contexts >> device & 1); }
 int cuCtxGetCurrent(void** context) { return answer(context, &lock); }
 
@@ -237,11 +243,19 @@ int cudaGetLastError() { return noticed_failure ? ASSERTION : std::exchange(last
 int cudaMalloc(void** pointer, size_t size) { return allocate(pointer, size, DEVICE); }
 int cudaHostAlloc(void** pointer, size_t size, unsigned) { return allocate(pointer, size, PINNED); }
 
+int cudaMemGetInfo(size_t* free, size_t* all) {
+  REFUSE_IF_UNUSABLE;
+  need_context();
+  std::lock_guard held(lock);
+  return answer(free, (*all = MEMORY) - used_memory[current_device]);
+}
+
 int cudaFree(char* pointer) {
   REFUSE_IF_UNUSABLE;
   if (pointer) cudaDeviceSynchronize();
   std::lock_guard held(lock);
-  blocks.erase(pointer);
+  if (auto block = blocks.extract(pointer); block && block.mapped().kind == DEVICE)
+    take_memory(block.mapped().device, -long(block.mapped().size));
   free(pointer);
   return SUCCESS;
 }

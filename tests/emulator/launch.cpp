@@ -32,6 +32,7 @@ void connect_all(Comm& comm, const std::vector<Operation>& operations) {
   for (auto& op : operations)
     if (op.kind != Operation::COLLECTIVE && comm.connected.insert(direction(op)).second) peers.push_back(op.peer);
   if (!peers.empty() && is_injected("die-while-connecting")) _exit(9);
+  if (!peers.empty()) comm.allocate();
   for (int peer : peers) comm.pair_setup.send(peer, nullptr, 0);
   for (int peer : peers) comm.pair_setup.receive(peer, nullptr, 0);
   for (auto& op : operations)
@@ -117,6 +118,7 @@ int launch(const std::vector<Operation>& operations) {
 void connect_algorithm(Comm& comm, const string& algorithm) {
   if (!comm.connected.insert(algorithm).second) return;
   if (is_injected("die-while-connecting")) _exit(9);
+  comm.allocate();
   comm.bootstrap.gather(0);
 }
 
@@ -133,6 +135,8 @@ int run_job(const std::vector<Comm*>& comms, std::function<int()> work) {
       return once();
     } catch (Aborted) {
       return INTERNAL_ERROR;
+    } catch (OutOfMemory) {
+      return CUDA_ERROR;
     }
   };
   std::promise<void> over;

@@ -12,12 +12,15 @@ The emulated NCCL follows the source of NCCL 2.29 and 2.30:
   for them, and a dead peer makes it wait until an abort. The size of a collective selects the algorithm.
 * Each call on a non-blocking communicator runs on a new thread and reports ncclInProgress.
 * An initialization, an abort and a destruction take time, and they wait for all work on the device.
+* An initialization and each first use allocate memory until the communicator is freed. A device has 16 GiB in
+  each process, which NCCL shares with torch's cache. If too little is free, the call fails on that rank.
 * NCCL_RUNTIME_CONNECT, NCCL_CUMEM_ENABLE, NCCL_COMM_BLOCKING and NCCL_LAUNCH_ORDER_IMPLICIT are read once per
   process. NCCL_HOSTID makes a process appear to be on another host.
 
 Settings (environment variables):
 
   EMULATED_NCCL_INIT_MS        duration of an initialization with peers (default: 50; also named INIT_MS)
+  EMULATED_NCCL_BUFFERS_MB     size of each of NCCL's allocations (default: 128)
   EMULATED_NCCL_LAUNCH_US      duration of a launch; a larger value exposes more races (default: 100)
   EMULATED_NCCL_PROXY_POLL_MS  longest wait of an abort or a destruction for NCCL's threads (default: 500)
   EMULATED_NCCL_STUCK_MS       limit of the rule "stuck" (default: 10000)

@@ -67,5 +67,8 @@ std::string device_name();
 // The index of this thread's device.
 int device_index();
 
+// Take memory of a device outside torch's allocator, or return it with a negative size. Return whether it fits.
+bool take_memory(int device, long size);
+
 // The last work on each stream of a device. Waiting for all of it synchronizes the device.
 std::vector<Done> work_on(int device);
