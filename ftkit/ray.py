@@ -31,11 +31,11 @@ from ray.train.backend import Backend
 from ray.train.torch import TorchConfig
 
 from ftkit.config import REPLICA_INDEX, Settings, as_variables
-from ftkit.core.exits import Kind, kind_of_exception
+from ftkit.core.exits import Kind
 from ftkit.errors import AlreadyFinished, ConfigError, FtkitError, StorageError
 from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.settings import etcd_settings
-from ftkit.runtime.exit_code import unsaved_code
+from ftkit.runtime.exit_code import kind_of_own_exception, unsaved_code
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -186,7 +186,7 @@ def _as_replica(given: dict[str, str], defaults: dict[str, str], only_host: str 
         try:
             yield
         except Exception as error:
-            if not _retires(kind_of_exception(type(error).__name__, str(error))):
+            if not _retires(kind_of_own_exception(type(error).__name__, str(error))):
                 raise
             text = "%s is retired, because Ray would restart it on the same device; test the devices of %s"
             logger.exception(text, name, socket.gethostname())

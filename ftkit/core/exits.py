@@ -67,10 +67,13 @@ _OUTSIDE_CLASS = re.compile(
 _HARDWARE_CLASS = re.compile(r"(Accelerator|DistBackend|Cuda|DeferredCudaCall)Error")
 _HARDWARE_TEXT = re.compile(
     r"\b(CUDA|HIP|cuDNN|NCCL)( \w+){0,2} (error|failure|failed)\b|\bCU[A-Z]+_(STATUS|ERROR)_|\bnccl\w+Error"
-    r"|NCCL communicator was aborted|\bECC error|Error \[CUDA\]|No CUDA GPUs are|no NVIDIA driver",
+    r"|NCCL communicator was aborted|NCCL operation timed out|\bECC error|Error \[CUDA\]|No CUDA GPUs are"
+    r"|no NVIDIA driver",
     re.IGNORECASE,
 )
-_BUG_TEXT = re.compile(r"device-side assert triggered|invalid device ordinal|no kernel image is available")
+ASSERTION = "device-side assert triggered"
+"""CUDA's error after a kernel's assertion has failed."""
+_BUG_TEXT = re.compile(rf"{ASSERTION}|invalid device ordinal|no kernel image is available")
 """The errors of CUDA that mean an index out of range, a wrong device number, or a build for another GPU."""
 _PEER_TEXT = re.compile(
     r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer|a rank of this group has stopped"

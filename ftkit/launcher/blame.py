@@ -22,7 +22,7 @@ from ftkit.launcher.tracebacks import WATCHDOG
 
 _NEVER_A_VICTIM = (*NO_RESTART, -signal.SIGKILL)
 """The exit statuses that another rank's failure does not cause."""
-_OF_A_WAITING_RANK = re.compile(r"collective operation timeout|remote process exited")
+_OF_A_WAITING_RANK = re.compile(r"operation (timeout|timed out)|remote process exited")
 """The errors of NCCL that a healthy rank gets if another rank or a link fails."""
 
 

@@ -174,8 +174,23 @@ def exit_failure(rank: int) -> Failure:
         return Failure(Kind.LEFT)
     if isinstance(error, SystemExit):
         return Failure(Kind.CRASH, rank=rank)
-    kind = kind_of_exception(type(error).__name__, describe_error())
+    kind = kind_of_own_exception(type(error).__name__, describe_error())
     return Failure(kind, rank=None if kind is Kind.OUTSIDE else rank, error=type(error).__name__)
+
+
+def kind_of_own_exception(class_name: str, message: str) -> Kind:
+    """Classify an exception of this process, and ask the GPU before blaming the hardware.
+
+    A kernel's assertion is asynchronous, so cuBLAS, cuDNN or NCCL may be the first to fail after an index out
+    of range. CUDA then answers each further call with the real cause. The query does not wait for the GPU.
+    """
+    torch = sys.modules.get("torch")
+    if kind_of_exception(class_name, message) is Kind.HARDWARE and torch and torch.cuda.is_initialized():
+        try:
+            torch.cuda.current_stream().query()
+        except RuntimeError as answer:
+            message += f"\n{answer}"
+    return kind_of_exception(class_name, message)
 
 
 def describe_error() -> str:

@@ -30,6 +30,7 @@ from ftkit.core.model import Departed
         ("RuntimeError: CUDA error: uncorrectable ECC error encountered", Kind.HARDWARE),
         ("RuntimeError: CUDA driver initialization failed", Kind.HARDWARE),
         ("RuntimeError: CUBLAS_STATUS_EXECUTION_FAILED when calling cublasSgemm", Kind.HARDWARE),
+        ("RuntimeError: NCCL operation timed out", Kind.HARDWARE),
         ("RuntimeError: NCCL Error 2: unhandled system error", Kind.HARDWARE),
         ("RuntimeError: [gloo/transport/tcp/pair.cc:1] Read error: Connection reset by peer", Kind.OUTSIDE),
         ("ftkit.errors.EtcdUnavailable: no answer", Kind.OUTSIDE),

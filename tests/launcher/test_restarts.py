@@ -211,13 +211,17 @@ def test_a_restart_that_declines_to_resume_the_training_is_no_success(policy, si
     assert group.run(EXITS["success"], step=second).codes() == [code] * size
 
 
-def aborts(error, nodes):
+OLDER = "  what():  [PG ID 0 Rank 1] Process group watchdog thread terminated with exception: "
+NEWER = "[rank1]:[E102 10:00:00.0 ProcessGroupNCCL.cpp:1] [TC][rank=1] Aborting process on rank 1 due to "
+ASSERTED = "Indexing.cu:1: select: block: [3,0,0], thread: [64,0,0] Assertion `index < size` failed."
+
+
+def aborts(error, nodes, start=OLDER, before=""):
     """Return the decisions about four starts in which the ranks of these nodes die of SIGABRT."""
     output = LastTraceback()
+    output.read(before)
     if error:
-        output.read(
-            f"  what():  [PG ID 0 Rank 1] Process group watchdog thread terminated with exception: {error}"
-        )
+        output.read(start + error)
     view = trained_to(5, failure=Failure(Kind.CRASH, rank=nodes[0]))
     outcome = StartOutcome(status=-6, failed=True, view=view, has_spare=True)
     for node in nodes:
@@ -240,6 +244,45 @@ def test_after_aborts_of_nccl_the_hosts_change_places_with_the_spare_in_turn(err
     decisions = [*aborts(error, nodes)]
     assert [one.steps_aside for one in decisions] == [None, None, 0, 1]
     assert {one.retired for one in decisions} == {None}
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "timeout - timeout watchdog detected operation timeout",
+        "timeout - collective operation timed out",
+        "error - nccl hit async error: remote process exited or there was a network error",
+    ],
+)
+def test_the_newer_watchdog_does_not_retire_the_host_that_has_waited(reason):
+    """From torch 2.15 on, the script's own group aborts with other words."""
+    decisions = [*aborts(reason, [1], NEWER)]
+    assert [one.steps_aside for one in decisions] == [None, None, 0, 1]
+    assert {one.retired for one in decisions} == {None}
+
+
+def test_the_newer_watchdog_tells_a_broken_device_from_a_bug():
+    reason = "error - timeout watchdog detected operation error"
+    assert [*aborts(reason, [1], NEWER)][2].retired == 1
+    assert [one.code for one in aborts(reason, [0, 1], NEWER, ASSERTED)] == [None, None, None, 2]
+
+
+@pytest.mark.parametrize("place", [None, 0, 2, 3])
+def test_an_error_of_cublas_is_the_scripts_if_a_kernel_has_printed_an_assertion(place):
+    """A scheduler would otherwise restart a script with an index out of range for ever."""
+    lines = [
+        "Traceback (most recent call last):",
+        '  File "train.py", line 9, in <module>',
+        "RuntimeError: CUDA error: CUBLAS_STATUS_NOT_INITIALIZED when calling `cublasCreate(handle)`",
+    ]
+    if place is not None:
+        lines.insert(place, ASSERTED)
+    output = LastTraceback()
+    for line in lines:
+        output.read(line)
+    (symptom,) = symptom_of("", 0, 1, output.lines).values()
+    assert symptom.failure.kind is (Kind.HARDWARE if place is None else Kind.SCRIPT)
+    assert "CUBLAS" in symptom.error
 
 
 def test_the_watchdogs_message_tells_a_broken_device_from_a_bug():
