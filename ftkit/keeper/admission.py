@@ -193,7 +193,9 @@ class Admission:
             if token:
                 self._config = replace(self._config, token="", token_sha256=_digest(token))
             theirs: JobConfig | None = None if kv is None else decode("config", kv.key, kv.value)
-            if kv is not None and theirs is not None:
+            if theirs is not None and theirs.membership_only != self._config.membership_only:
+                self._check_kind(theirs)
+            elif kv is not None and theirs is not None:
                 differs = None if self.is_member else difference(self._config, theirs)
                 if differs is None and (theirs.token or token):
                     self._config = theirs
@@ -215,6 +217,16 @@ class Admission:
             )
             if written.succeeded:
                 return Admitted(written.revision, token or self._config.token)
+
+    def _check_kind(self, theirs: JobConfig) -> None:
+        """Refuse a job of the other kind, even while it has no live member, as during a restart."""
+        if self.is_member and theirs.membership_only:
+            return  # I8: etcd has lost its data, and a running training takes its job back.
+        kind = "belongs to programs that use Membership" if theirs.membership_only else "is a training job"
+        raise JobMismatch(
+            f"{self._replica_id} cannot join, because the job at {self._keys.prefix} {kind}; choose "
+            "another job name, or remove that job with `ftkit delete` if it is over"
+        )
 
     def _check_alive(self) -> None:
         """Raise KeeperError if etcd records that this replica group has died since it last started.

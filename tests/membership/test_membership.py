@@ -9,10 +9,13 @@ from contextlib import ExitStack
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.core.model import JobConfig, Policy
+from ftkit.core.protocol import SCHEMA
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError, JobMismatch, Left, NameInUse, QuorumTimeout
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import EtcdSettings
+from ftkit.keeper.admission import Admission, own_config
 from ftkit.keeper.membership import MAX_DATA_BYTES, Membership
 from tests.conftest import wait_until
 from tests.membership.quorums import agreed
@@ -125,6 +128,34 @@ def test_a_member_with_other_settings_is_refused(join):
     join("a")
     with pytest.raises(JobMismatch, match="min_replicas"):
         join("b", min_replicas=2)
+
+
+def test_a_training_job_is_never_taken_over_even_while_no_replica_runs(join, etcd, job):
+    """Its replicas may be restarting, and a new quorum would delete the record of its end."""
+    config = encode(JobConfig(schema=SCHEMA, token="t"))
+    etcd.put(JobKeys(job).config, config)
+    with pytest.raises(JobMismatch, match="is a training job"):
+        join("a")
+    assert [kv.value for kv in etcd.list(JobKeys(job).prefix)[0]] == [config]
+
+
+def test_a_trainer_cannot_enter_a_job_of_memberships(join, etcd, job):
+    join("a")
+    config = own_config(Policy(), group_world_size=1, digest_every=0, token=None, fingerprint="", layout=())
+    with pytest.raises(JobMismatch, match="use Membership"):
+        Admission(etcd, JobKeys(job), "trainer", config).admit()
+
+
+def test_a_running_training_takes_its_job_back_from_a_membership(join, etcd, job):
+    """After etcd has lost its data, a membership may be first. That must not end the training."""
+    a = join("a")
+    quorum = a.wait(timeout_s=30)
+    config = own_config(Policy(), group_world_size=1, digest_every=0, token=None, fingerprint="", layout=())
+    admission = Admission(etcd, JobKeys(job), "trainer", config)
+    admission.is_member = True
+    assert admission.admit().token == config.token
+    with pytest.raises(JobMismatch, match="is a training job"):
+        a.wait(after=quorum, timeout_s=30)
 
 
 def test_status_shows_the_members_without_steps_or_heals(join, job, etcd_url, capsys):
