@@ -3,7 +3,7 @@
 For each quorum, the group creates a new torch process group, which is called a session. This module controls
 when a session may be used. `configure` builds a session within a deadline, or fails immediately when it is
 aborted. `abort` ends the session, and returns only when nothing can write to the tensors any more. Subclasses
-implement how a session is built and ended. This module knows nothing about quorums, votes or etcd.
+implement how a session is built and ended. This module knows nothing about votes or etcd.
 
 Launching a collective never raises because of the group's state. It returns a Work whose `wait()` raises
 `Aborted` after `abort()`, and `GroupError` after any other failure or if the group was never configured. The
@@ -15,11 +15,11 @@ from __future__ import annotations
 import logging
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 import torch
 import torch.distributed as dist
@@ -43,6 +43,22 @@ DEFAULT_TIMEOUT_S = 60.0
 
 _DRAIN_S = 30.0
 """The seconds that `abort` waits for pending operations, which normally end within milliseconds."""
+
+
+class AnyQuorum(Protocol):
+    """What a group needs to know about a quorum. `ftkit.Quorum` implements this interface."""
+
+    id: int
+    members: Mapping[str, object]
+    rank: int
+    store: str
+
+    @property
+    def why_ended(self) -> str:
+        """The reason why the quorum has ended, or "" while it is current."""
+
+    def on_end(self, callback: Callable[[str], object]) -> None:
+        """Call `callback` with the reason, on another thread, when the quorum ends or if it has ended."""
 
 
 class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
@@ -69,6 +85,10 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
             raise ConfigError(f"the timeout of a process group must be positive, not {self.timeout_s:g} s")
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
+        self._quorum: AnyQuorum | None = None
+        """The quorum whose end aborts the group, if `configure_from` has configured the group last."""
+        self._quorum_lock = threading.Lock()
+        """Keeps the end of one quorum from aborting the group of the next one."""
         self._session: Session | None = None
         self._attempt: Attempt | None = None
         self._leftovers: list[Session] = []
@@ -93,32 +113,65 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """Like `_build`, but called by `prepare` while the current torch process group is still in use."""
         return self._build(attempt)
 
-    def configure(self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float) -> None:
+    def configure(
+        self, store: str | dist.Store, prefix: str, rank: int, size: int, *, timeout_s: float | None = None
+    ) -> None:
         """Connect `size` ranks into a new group, which replaces the previous one.
 
-        The ranks find each other through the store at `store` (host:port). They must all pass the same
-        `prefix`.
+        The ranks find each other through `store`, which is a store of torch or the address (host:port) of a
+        `TCPStore`. They must all pass the same `prefix`. torch's stores keep the keys of every prefix.
 
-        On failure, raise a GroupError within `timeout_s`. The error names the rank that failed. If `abort()`
-        is called meanwhile, raise Aborted immediately.
+        On failure, raise a GroupError within `timeout_s`, by default the group's timeout. The error names the
+        rank that failed. If `abort()` is called meanwhile, raise Aborted immediately.
 
         The previous group's connections normally stay open until the new group has formed. A slower peer may
         still need them to finish the collective in which the members agreed to reconfigure. If the previous
         group has a pending or failed operation, its connections are closed immediately.
         """
+        self._configure(store, prefix, rank, size, timeout_s, None)
+
+    def configure_from(self, quorum: AnyQuorum, prefix: str = "", *, timeout_s: float | None = None) -> None:
+        """Connect the members of a quorum from `Membership`, and abort the group when that quorum ends.
+
+        All members must call this method. It raises the same errors as `configure`. If a process configures
+        several groups from one quorum, each needs its own `prefix`.
+        """
+        if why := quorum.why_ended:
+            raise Aborted(why)
+        size = len(quorum.members)
+        self._configure(quorum.store, f"{quorum.id}/{prefix}", quorum.rank, size, timeout_s, quorum)
+
+    def _abort_for(self, quorum: AnyQuorum, why: str) -> None:
+        with self._quorum_lock:
+            if self._quorum is quorum:
+                self.abort(why)
+
+    def _configure(
+        self,
+        store: str | dist.Store,
+        prefix: str,
+        rank: int,
+        size: int,
+        timeout_s: float | None,
+        quorum: AnyQuorum | None,
+    ) -> None:
         if not 0 <= rank < size:
             raise ConfigError(f"rank {rank} is out of range for a group of size {size}")
-        split_address(store)
+        if not isinstance(store, dist.Store):
+            split_address(str(store))
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
         with self._configuring:
             self._end_session("the process group is being reconfigured", gently=True)
             leftovers, self._leftovers = self._leftovers, []
             attempt = Attempt(self._build, store, prefix, rank, size, timeout_s, leftovers)
-            with self._lock:
+            with self._quorum_lock, self._lock:
                 if self._closed:
                     raise GroupError("the process group is closed")
-                self._attempt = attempt
+                self._attempt, self._quorum = attempt, quorum
             try:
                 attempt.thread.start()
+                if quorum is not None:
+                    quorum.on_end(partial(self._abort_for, quorum))
                 attempt.result()
             finally:
                 if not attempt.decided.is_set():
@@ -278,6 +331,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
+        self._quorum_lock = threading.Lock()
         self._session, self._attempt, self._leftovers = None, None, []
         self._absent = partial(
             GroupError, "the process group belongs to the parent process; call configure() in this process"
