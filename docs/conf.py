@@ -27,6 +27,7 @@ docs/loops
 docs/changing-models
 docs/sharding
 docs/local-training
+docs/own-algorithm
 ```
 ```{toctree}
 :caption: Frameworks
