@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from typing import TypeVar
+
+from transport.threads import start_daemon
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -39,9 +41,7 @@ def in_parallel(function: Callable[[_T], _R], items: Sequence[_T], threads: int)
     helpers = []
     with suppress(RuntimeError):  # No more threads can be started.
         for _ in range(min(threads, len(items)) - 1):
-            thread = threading.Thread(target=work, name="ftkit-storage", daemon=True)
-            thread.start()
-            helpers.append(thread)
+            helpers.append(start_daemon("ftkit-storage", copy_context().run, work))
     work()
     for thread in helpers:
         thread.join()

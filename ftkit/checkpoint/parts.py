@@ -33,7 +33,16 @@ class Parts:
 
     def __init__(self, snapshot_dir: str, location: str, replica_id: str) -> None:
         """Name the folder. `location` is that of the job's `checkpoint_dir`."""
-        self.root = Path(snapshot_dir, "ftkit-" + checksum(f"{location} {replica_id}".encode())[:16])
+        self._snapshot_dir, self._replica_id = snapshot_dir, replica_id
+        self.root = self._root_for(location)
+
+    def _root_for(self, location: str) -> Path:
+        return Path(self._snapshot_dir, "ftkit-" + checksum(f"{location} {self._replica_id}".encode())[:16])
+
+    def follow(self, location: str) -> bool:
+        """Name the folder again, and return whether it has changed. A mount may have resolved links late."""
+        before, self.root = self.root, self._root_for(location)
+        return self.root != before
 
     def path(self, version: Version, part: int) -> Path:
         """Return the folder of a part."""

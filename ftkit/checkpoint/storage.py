@@ -2,7 +2,7 @@
 
 Every operation is retried a few times and then raises `StorageError`. A file that does not exist raises
 `FileNotFoundError` instead, so callers never confuse an unreachable store with an empty one. No operation
-renames a file.
+renames a file. `limits.py` can limit the wait for each attempt.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ import fsspec
 import tenacity
 from fsspec.implementations.local import LocalFileSystem
 
+from ftkit.checkpoint.limits import GLANCE_S, limited, request
+from ftkit.config.paths import escape_path
 from ftkit.errors import ConfigError, StorageError
 
 _T = TypeVar("_T")
@@ -36,6 +38,8 @@ The client holds parts in memory, so small parts are better. This is the smalles
 Cloudflare R2 requires that all parts but the last have the same size.
 """
 
+_DATA_FACTOR: Final = 10.0
+"""How many times longer than other requests a read of tensors may take. Many such reads share one link."""
 _EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _LASTING: Final = (
     errno.ENOSPC,
@@ -61,7 +65,7 @@ class Storage:
     def __init__(self, url: str | os.PathLike[str]) -> None:
         """Check that the URL's file system is installed, without contacting the store."""
         self._url = os.fspath(url)
-        self.url = redact(self._url)
+        self.url = escape_path(redact(self._url))
         """The URL without credentials, for messages."""
         self._protocol = fsspec.core.split_protocol(self._url)[0] or "file"
         try:
@@ -85,10 +89,29 @@ class Storage:
         self.is_local = issubclass(kind, LocalFileSystem)
         if self.is_local:  # The script may change its working directory later.
             self._url = kind._strip_protocol(self._url)
-        self.location = os.path.realpath(self._url) if self.is_local else self.url.rstrip("/")
-        """The directory's name in a form that is the same for different ways to write it."""
+        self.path = self._url if self.is_local else self.url.rstrip("/")
+        """The path of a local directory. `location` is its form for messages and files."""
+        self.is_located = not self.is_local
+        """Whether the links in `location` are resolved. If a mount hangs, that happens when it answers."""
         self.threads = 4 if self.is_local else 12
         """The number of reads that are worth running at the same time."""
+        with suppress(StorageError), limited(GLANCE_S):
+            self.locate()
+
+    @property
+    def location(self) -> str:
+        """The directory's name in a form that is the same for different ways to write it."""
+        return escape_path(self.path)
+
+    def locate(self) -> None:
+        """Resolve the links in `location`, unless that has been done."""
+
+        def resolve() -> None:
+            self.path = os.path.realpath(self._url)
+            self.is_located = True
+
+        if not self.is_located:
+            request(f"look up {self.url}", resolve)
 
     def writers(self, nbytes: int) -> int:
         """Return how many files to write in parallel. `nbytes` is the total size of the files.
@@ -102,7 +125,7 @@ class Storage:
     @cached_property
     def is_fuse(self) -> bool:
         """Whether the directory is on a FUSE file system, as a mounted bucket is."""
-        return self.is_local and mount_type(self.location).partition(".")[0] == "fuse"
+        return self.is_local and mount_type(self.path).partition(".")[0] == "fuse"
 
     @cached_property
     def _opened(self) -> tuple[Any, str]:
@@ -120,7 +143,15 @@ class Storage:
     def _full(self, path: str) -> str:
         return f"{self._opened[1]}/{path}" if path else self._opened[1]
 
-    def _retry(self, verb: str, path: str, operation: Callable[[], _T], *, may_be_absent: bool = True) -> _T:
+    def _retry(
+        self,
+        verb: str,
+        path: str,
+        operation: Callable[[], _T],
+        *,
+        may_be_absent: bool = True,
+        factor: float = 1.0,
+    ) -> _T:
         def is_transient(error: BaseException) -> bool:
             if isinstance(error, FileNotFoundError | StorageError):
                 return False
@@ -145,12 +176,12 @@ class Storage:
             wait=backoff,
             reraise=True,
         )
+        where = posixpath.join(self.url, path) if path else self.url
         try:
-            return retrying(operation)
+            return retrying(request, f"{verb} {where}", operation, factor=factor)
         except Exception as error:  # Each client library has exception classes of its own.
             if isinstance(error, StorageError) or (may_be_absent and isinstance(error, FileNotFoundError)):
                 raise
-            where = posixpath.join(self.url, path) if path else self.url
             # The cause is left out of the traceback, because its text may contain credentials.
             raise StorageError(
                 f"could not {verb} {where}: {type(error).__name__}: {redact(str(error))}"
@@ -189,6 +220,19 @@ class Storage:
             raise
         except OSError:
             pass  # A policy may allow only the listing of our prefix. A missing bucket has no policy.
+
+    def soft_delete_s(self) -> int | None:
+        """Return for how many seconds a bucket of GCS keeps deleted files, or None if it does not say.
+
+        The result is 0 for any other storage.
+        """
+        if _EXTRAS.get(self._protocol) != "gcs":
+            return 0
+        bucket = self._retry("inspect", "", lambda: self._fs.info(self._full("").partition("/")[0]))
+        # gcsfs makes an entry up if the credentials may not read the bucket's settings.
+        if "kind" not in bucket:
+            return None
+        return int(bucket.get("softDeletePolicy", {}).get("retentionDurationSeconds", 0))
 
     def _inspect(self, path: str, operation: Callable[[str], _T]) -> _T:
         """Call `operation` with the full path of a file that may be missing."""
@@ -242,7 +286,7 @@ class Storage:
                 view[:], data = data[: len(view)], data[len(view) :]
             return True
 
-        return self._retry("read", path, local if self.is_local else remote)
+        return self._retry("read", path, local if self.is_local else remote, factor=_DATA_FACTOR)
 
     def write(
         self, path: str, parts: Sequence[bytes | memoryview], *, durable: bool = True, replace: bool = True

@@ -20,6 +20,7 @@ import msgspec
 from ftkit.checkpoint.archive import copy_checkpoint
 from ftkit.checkpoint.catalog import Catalog, Checkpoint, note_valid
 from ftkit.checkpoint.finite import describe, judge
+from ftkit.checkpoint.limits import request
 from ftkit.checkpoint.lineage import LINEAGE, Lineage, refuse_to_save
 from ftkit.checkpoint.manifest import (
     COMMITTED,
@@ -108,8 +109,7 @@ class CheckpointStore:
         self._storage = Storage(url)
         self.url = self._storage.url
         """The URL without credentials, for messages."""
-        self.location = self._storage.location
-        """The URL in a form for comparisons."""
+        self.locate = self._storage.locate
         self._only: str | None = None
         self._is_read_only = False
         self._receipts: dict[str, Receipt] = {}
@@ -122,6 +122,16 @@ class CheckpointStore:
         self._verified: set[str] = set()
         """The reused shards that `write` has read back in its current pass over all of them."""
 
+    @property
+    def location(self) -> str:
+        """The URL in a form for comparisons. It is final only if `is_located` holds."""
+        return self._storage.location
+
+    @property
+    def is_located(self) -> bool:
+        """Whether the file system has resolved the links in `location`. `locate` waits for that."""
+        return self._storage.is_located
+
     @staticmethod
     def for_reading(url: str) -> CheckpointStore:
         """Return a store in which `resume` changes nothing.
@@ -129,8 +139,10 @@ class CheckpointStore:
         `url` is a checkpoint directory, or the folder of one checkpoint. In the second case, the store shows
         only that checkpoint.
         """
-        if (storage := Storage(url)).is_local and os.path.islink(url.rstrip("/")):
-            url = storage.location
+        storage = Storage(url)
+        storage.locate()
+        if storage.is_local and request(f"look up {storage.url}", lambda: os.path.islink(url.rstrip("/"))):
+            url = storage.path
         parent, slash, name = url.rstrip("/").rpartition("/")
         is_folder = FOLDER.fullmatch(name) is not None
         store = CheckpointStore((parent + slash or ".") if is_folder else url)

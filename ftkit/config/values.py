@@ -95,9 +95,17 @@ def read_name(raw: object) -> str:
     return text
 
 
+def _read_path(raw: object) -> str:
+    """Read a path, which may hold any space, and bytes that the locale cannot decode."""
+    text = os.fspath(raw) if isinstance(raw, os.PathLike) else raw
+    if isinstance(text, str) and text and not re.search(r"[\x00-\x1f\x7f]", text):
+        return text
+    return read_text(text)  # This raises the error.
+
+
 def read_file(raw: object) -> str:
     """Parse a file path, and check that this process can open the file."""
-    path = os.fspath(raw) if isinstance(raw, os.PathLike) else read_text(raw)
+    path = os.fspath(raw) if isinstance(raw, os.PathLike) else _read_path(raw)
     path = os.path.expanduser(path)  # Only a shell expands `~`; an env file does not.
     try:
         with open(path, "rb"):
@@ -108,14 +116,13 @@ def read_file(raw: object) -> str:
 
 def read_location(raw: object) -> str:
     """Parse a URL or a directory path. A path is made absolute, and the directory need not exist."""
-    text = read_text(os.fspath(raw) if isinstance(raw, os.PathLike) else raw)
-    if not os.path.isdir(text):  # An existing directory may have any name.
-        if variable := re.search(r"\$[{(]?[A-Za-z_]\w*[})]?", text.rpartition("@")[2]):
-            raise ValueError(f"contains the variable {variable[0]}, which nothing has expanded")
-        if "://" not in text and re.search(r"(^|/)[a-z][a-z0-9]+:/", text):
-            raise ValueError(
-                "looks like a URL that has lost a slash in pathlib.Path; pass the URL as a string"
-            )
+    text = _read_path(raw)
+    # An existing directory may have any name. Only an odd name is looked up, because a mount may hang.
+    variable = re.search(r"\$[{(]?[A-Za-z_]\w*[})]?", text.rpartition("@")[2])
+    if variable and not os.path.isdir(text):
+        raise ValueError(f"contains the variable {variable[0]}, which nothing has expanded")
+    if "://" not in text and re.search(r"(^|/)[a-z][a-z0-9]+:/", text) and not os.path.isdir(text):
+        raise ValueError("looks like a URL that has lost a slash in pathlib.Path; pass the URL as a string")
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 

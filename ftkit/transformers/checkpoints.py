@@ -13,6 +13,7 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
+from ftkit.checkpoint.limits import LEAST_S, limited
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError
@@ -140,7 +141,8 @@ def newer_than_own(checkpoint_dir: str | None, args: Any) -> list[Path]:
     if checkpoint_dir is None or args.save_only_model:
         return []
     found: list[Path] = []
-    with suppress(FtkitError, OSError, ValueError):  # The manager reports a storage that fails.
+    # The manager reports a storage that fails.
+    with suppress(FtkitError, OSError, ValueError), limited(LEAST_S):
         store = CheckpointStore(checkpoint_dir)
         own = next((one for one in store.checkpoints() if not one.problem), None)
         if own is None or own.non_finite or own.info.get("reason") == "final":

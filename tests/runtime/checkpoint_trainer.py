@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from hung_mount import hang
 from trainer import run, say
 
 import ftkit
@@ -158,7 +159,10 @@ def main() -> None:
     parser.add_argument("--until", help="a stalled method continues when this file exists")
     parser.add_argument("--visible-s", type=float, default=probe.VISIBLE_S)
     parser.add_argument("--mount", help="what the last rank really finds under the path of checkpoint_dir")
+    parser.add_argument("--hang", help="a directory whose mount never answers")
     args = parser.parse_args()
+    if args.hang:
+        hang(args.hang)
     args.place = f"{os.environ['FTKIT_REPLICA_ID']}-{os.environ.get('RANK', 0)}"
     probe.VISIBLE_S = args.visible_s
     logging.basicConfig(level=logging.INFO)

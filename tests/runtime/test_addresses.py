@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from ftkit.config.addresses import is_assigned
 from ftkit.lab.faults.netns import Machines, missing
 from tests.runtime.test_partition import etcd_on
 
@@ -22,6 +23,15 @@ def test_a_replica_that_started_first_with_a_wrong_address_makes_way(cluster, et
     assert "FTKIT_ADVERTISE" in wrong.rows()[-1]["message"]
     c.wait_together([healthy], commits=1)
     assert all(step["ok"] for step in healthy.steps())
+
+
+@pytest.mark.skipif(not is_assigned("::1"), reason="this host has no IPv6")
+@pytest.mark.extended
+def test_the_ranks_of_a_group_meet_at_an_ipv6_address(cluster, etcd_url):
+    """A host that has only IPv6 gets such an address in MASTER_ADDR, without brackets."""
+    c = cluster(etcd_url, lease_ttl=20, bind="::1", master_addr="::1")
+    ranks = c.start_ranks("a")
+    c.wait(lambda: all(rank.commits() for rank in ranks), "both ranks to train", ranks)
 
 
 def test_a_replica_whose_address_changes_announces_it_and_serves_a_joiner(cluster, tmp_path):

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import compress
 
+from ftkit.checkpoint.limits import LEAST_S, limited
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
 from ftkit.core.checkpoints import (
@@ -89,6 +90,8 @@ class Checkpointer(Feature):
         self._quorums = quorums
         self._rank = quorums.rank
         self._store = store
+        self._request_s = max(LEAST_S, settings.timeout)
+        """How long a start waits for one request to the storage."""
         self._is_first_training = not training
         self._claim = Claim(store, settings.job)
         self.membership = Membership(quorums)
@@ -154,7 +157,8 @@ class Checkpointer(Feature):
 
     def load_result(self) -> bool:
         """Load the final checkpoint of a training that the peers have finished, if there is one."""
-        return self.contents.local is None and self._resumer.load_result()
+        with limited(self._request_s):
+            return self.contents.local is None and self._resumer.load_result()
 
     def _stalling(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which training waits for a checkpoint.
@@ -278,7 +282,7 @@ class Checkpointer(Feature):
         before = self._resumer.loaded
         try:
             is_new = has_no_state(plan.version, self._claim.token)
-            with quorums.waits.regrouping():
+            with quorums.waits.regrouping(), limited(self._request_s):
                 if is_new or self._reloads or self._resumer.is_outdated(plan.version, looks=self._leads):
                     self._resumer.resume(plan.version, leads=self._leads)
         except GroupError as error:

@@ -22,6 +22,7 @@ from contextlib import suppress
 
 import msgspec
 
+from ftkit.checkpoint.limits import GLANCE_S, limited
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, StorageError
 from ftkit.keeper.processes import is_ending, pid_space
@@ -200,5 +201,6 @@ class Claim:
         if self._thread is not None:
             self._thread.join(RENEW_S)
         if release and self._renews is not None:
-            self._renew_if(lambda: True, 0.0)
+            with limited(GLANCE_S):
+                self._renew_if(lambda: True, 0.0)
         self._renews = None

@@ -20,6 +20,7 @@ from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+from ftkit.config.paths import escape_path
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.snapshots import Found, objections, own_turns, parts_by_rank
 from ftkit.errors import CheckpointError
@@ -64,7 +65,8 @@ class Hosts:
     @cached_property
     def names(self) -> list[str]:
         """A name for each rank's host. The first use is a collective."""
-        return self.gather(f"{socket.gethostname()} {self._settings.advertise} {self._parts.root}", str)
+        name = f"{socket.gethostname()} {self._settings.advertise} {self._parts.root}"
+        return self.gather(escape_path(name), str)
 
     @property
     def group(self) -> list[object]:

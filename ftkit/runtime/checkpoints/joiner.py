@@ -3,7 +3,8 @@
 The job records in etcd each successful renewal of its lock on the directory (`claim.py`). A joining replica
 looks for that lock in its own directory before it asks for a quorum, so the members never wait for the check.
 If the renewals stop, the job's own directory has a problem. The replica is then admitted, because it may
-become the last holder of the state.
+become the last holder of the state. So is a replica whose mount hangs, which is checked when the mount
+answers.
 """
 
 from __future__ import annotations
@@ -25,6 +26,10 @@ logger = logging.getLogger(__name__)
 
 _ADMITTED, _UNREADABLE, _DIFFERENT = range(3)
 """What a rank has found out about its directory. The highest verdict of a group's ranks counts."""
+_SILENT = (
+    "checkpoint_dir=%s does not answer or cannot be read. This replica can join a running job without it, "
+    "but cannot resume or save. Check its mount or server"
+)
 
 
 class JoinerCheck:
@@ -47,8 +52,10 @@ class JoinerCheck:
             ConfigError: a rank of this group does not see the job's directory.
             StorageError: the directory has another name than the job's, and cannot be read.
         """
-        job = self._last_renewal()
-        verdict = self._compare(job, interrupted)
+        job, store = self._last_renewal(), self._directory.store
+        if not (is_located := store.is_located):
+            logger.warning(_SILENT, store.url)
+        verdict = self._compare(job, interrupted) if is_located else _ADMITTED
         with suppress(GroupError):  # The first step reports a rank that has exited.
             limit_s = probe.VISIBLE_S + 4 * SILENT_S + self._quorums.settings.timeout
             (verdict,) = self._quorums.connections.agree([verdict], timeout_s=limit_s)
@@ -56,18 +63,18 @@ class JoinerCheck:
             error = self._refusal(verdict, job)
             self._quorums.give_up(type(error), str(error))
             raise error
-        if not job.token:
+        if not (job.token and is_located):
             Thread(target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True).start()
 
     def _watch(self, interrupted: Callable[[], bool]) -> None:
-        """Check a rank that starts with the job but misses the first quorum, such as a spare."""
+        """Check a rank that starts with the job but misses the first quorum, or whose mount has hung."""
 
         def is_over() -> bool:
             return self._directory.claim.is_probed or interrupted()
 
         job = Renewal()
         while not (job.token or is_over()):
-            job = self._last_renewal()
+            job = self._last_renewal() if self._directory.store.is_located else job
             time.sleep(RENEW_S)
         if verdict := self._compare(job, is_over):
             error = self._refusal(verdict, job)
@@ -89,6 +96,8 @@ class JoinerCheck:
             owners = self._read_owner()
             owner = owners[0] if owners else None
             if job.directory == self._directory.store.location:
+                if not owners:
+                    logger.warning(_SILENT, self._directory.store.url)
                 if not owners or (owner is not None and owner.token >= job.token):
                     break
             elif owner is not None and owner.token == job.token:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from ftkit.checkpoint.limits import GLANCE_S, limited
 from ftkit.checkpoint.manifest import rank_name
 from ftkit.checkpoint.storage import redact
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, mismatch
@@ -76,7 +77,12 @@ class Resumer:
         self._store = directory.store
         self._settings = directory.settings
         is_spent = directory.training > 0 and is_set("resume_from")  # The variable is for the first training.
-        self._source = open_source(directory.store, None if is_spent else self._settings.resume_from)
+        self._resume_from = None if is_spent else self._settings.resume_from
+        self._source: CheckpointStore | None = None
+        """The store for `resume_from`. If a mount hangs, `resume` opens it, because a joiner needs none."""
+        if self._store.is_located:
+            with suppress(StorageError), limited(GLANCE_S):
+                self._source = open_source(self._store, self._resume_from)
         self._quorums = quorums
         self._contents = contents
         self._saver = saver
@@ -105,7 +111,7 @@ class Resumer:
         A spare calls this if a download has overwritten some of its tensors, and no peer is left to send the
         rest. The spare then reports itself as untrained, but must not train from those tensors.
         """
-        exists = self._source is not None or self._newest() > BROKEN
+        exists = self._resume_from is not None or self._newest() > BROKEN
         self._has_partial_copy |= exists
         return exists
 
@@ -127,7 +133,7 @@ class Resumer:
         def look() -> None:
             with suppress(FtkitError):  # A storage failure must not stop a running job.
                 newest = choose(self._store)
-                if newest is not None and (newest.is_good if self._source else not newest.problem):
+                if newest is not None and (newest.is_good if self._resume_from else not newest.problem):
                     found.append(version_of(newest))
 
         self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
@@ -144,6 +150,7 @@ class Resumer:
             GroupError: the replicas must form a new quorum. This is normal if the directory has a checkpoint.
         """
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
+        self._source = self._source or open_source(self._store, self._resume_from)
         is_start = has_no_state(version, claim.token)
         claim.token = self._everyone(claim.propose(), limit_s)
         claim.wait_until_free(self._is_own_token)

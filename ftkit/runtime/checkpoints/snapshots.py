@@ -65,9 +65,7 @@ class Snapshots(Feature):
         self._stalling = stalling
         self._parts = Parts(settings.snapshot_dir, directory.store.location, settings.replica_id)
         self._in_use = ExitStack()
-        with suppress(OSError):  # The first snapshot reports an unusable directory.
-            self._parts.make_root()
-            self._in_use.enter_context(locked(self._parts.root))
+        self._occupy()
         self._has_looked = False
         self._hosts = Hosts(self._parts, quorums, contents)
         self._cycle = Cycle(settings.snapshot_interval)
@@ -89,11 +87,18 @@ class Snapshots(Feature):
         self._previous: Manifest | None = None
         """This rank's last finite part, which tells a new infinity from one that is there on purpose."""
 
+    def _occupy(self) -> None:
+        with suppress(OSError):  # The first snapshot reports an unusable directory.
+            self._parts.make_root()
+            self._in_use.enter_context(locked(self._parts.root))
+
     def find(self, stored: Checkpoint | None, least_step: int) -> tuple[CheckpointStore, Checkpoint] | None:
         """Return this rank's part of the snapshot to resume from; see `Hosts.find`."""
         if self._contents.local is not None:
             raise ConfigError("snapshot_dir does not work with DiLoCo or LocalSGD; use checkpoint_interval")
         self._schedule.requested |= stored is None  # A snapshot counts only beside a stored checkpoint (S3).
+        if self._parts.follow(self._directory.store.location):
+            self._occupy()
         self._warn_of_leftovers()
         found = self._hosts.find(stored, least_step)
         if found is not None:

@@ -16,6 +16,7 @@ def open_source(own: CheckpointStore, resume_from: str | None) -> CheckpointStor
     Raises:
         ConfigError: `checkpoint_dir` is the folder of one checkpoint, or `resume_from` could never apply.
     """
+    own.locate()
     if FOLDER.fullmatch(own.location.rpartition("/")[2]):
         raise ConfigError(
             f"checkpoint_dir={own.url} is the folder of a single checkpoint. To resume from the newest "

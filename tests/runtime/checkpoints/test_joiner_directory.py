@@ -8,6 +8,7 @@ import pytest
 
 from tests.runtime.checkpoints.test_checkpoints import ENDLESS, Job, errors, run
 from tests.runtime.cluster import Group
+from tests.runtime.hung_mount import can_hang
 
 __all__ = ["run"]
 
@@ -54,6 +55,32 @@ def test_a_job_whose_directory_has_failed_takes_a_joiner(run: Job) -> None:
     members.append(run.cluster.start("joiner", *JOINER, "--mount", run.cluster.folder / "empty"))
     run.cluster.wait_together(members)
     assert "checkpoint_dir is not checked" in members[1].stderr()
+
+
+def test_a_replica_joins_while_its_mount_hangs(run: Job) -> None:
+    """It reaches the directory through a link, which it cannot resolve, and needs no `resume_from` either."""
+    if not can_hang():
+        pytest.skip("this needs FUSE and a mount namespace")
+    members = run.start(1, *ENDLESS)
+    run.wait_step(members, 3)
+    (link := run.cluster.folder / "link").symlink_to(run.directory)
+    joiner = run.cluster.start(
+        "joiner", *JOINER, "--hang", run.directory, checkpoint_dir=link, resume_from=link / "earlier"
+    )
+    run.cluster.wait_together([*members, joiner])
+    assert f"checkpoint_dir={link} does not answer" in joiner.stderr()
+
+
+@pytest.mark.extended
+def test_a_start_whose_mount_hangs_gives_up_and_trains_nothing(run: Job) -> None:
+    if not can_hang():
+        pytest.skip("this needs FUSE and a mount namespace")
+    run.directory.mkdir()
+    groups = run.start(1, *ENDLESS, "--hang", run.directory, timeout=30)
+    run.cluster.wait(lambda: not groups[0].alive, "the exit", timeout=110)
+    assert (errors(groups), groups[0].commits()) == (["StorageError"], [])
+    assert f"{run.directory}: the storage has not answered for 30 s" in message(groups[0])
+    assert "waiting for the storage" in groups[0].stderr()
 
 
 @pytest.mark.extended
