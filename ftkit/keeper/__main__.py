@@ -8,6 +8,7 @@ standard output, `{"port": …}` or `{"error": …}`.
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
 import select
@@ -40,7 +41,7 @@ def main() -> int:
     line = sys.stdin.buffer.readline()
     if not line:  # The process that started this keeper has exited without needing it.
         return 0
-    request = msgspec.json.decode(line, type=StartRequest)
+    request = msgspec.convert(json.loads(line), StartRequest)
     origin = _start_logging(request.settings)
     with contextlib.ExitStack() as stack:
         try:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import logging
 import os
 import select
@@ -390,7 +391,8 @@ class KeeperClient:
         process = self._process = spawn()
         assert process.stdin is not None
         with contextlib.suppress(BrokenPipeError), process.stdin as stdin:
-            stdin.write(msgspec.json.encode(request) + b"\n")
+            # Unlike msgspec, `json` can carry a path whose name the locale cannot decode.
+            stdin.write(json.dumps(msgspec.to_builtins(request)).encode() + b"\n")
 
     def _wait_port(self) -> int:
         """Wait for the new keeper's `StartReply` and return its port."""

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from ftkit.config.paths import escape_path
 from ftkit.core.exits import Failure
 from ftkit.core.goodput import Totals
 
@@ -170,6 +171,7 @@ class StatusWriter:
         self, incarnation: str, training: int, step: int, directory: str | None, *, is_blocked: bool = False
     ) -> None:
         """Report the group's latest step."""
+        directory = directory and escape_path(directory)
         self.send(Position(self._group, incarnation, training, step, directory, is_blocked))
 
     def exiting(
@@ -185,6 +187,7 @@ class StatusWriter:
         incarnation: str = "",
     ) -> None:
         """Report that the group is exiting, and its last step."""
+        directory = directory and escape_path(directory)
         self.send(
             Exiting(
                 self._group, max(0, step), finished, asked, totals, repeats, directory, failure, incarnation

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ftkit.config import Settings
+from ftkit.config.paths import unescape_path
 from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import missing_proof
@@ -87,7 +88,7 @@ class Records:
         """Write an event with a monotonic time to etcd, and to the job's `checkpoint_dir` if it is known."""
         at = event.time + time.time() - time.monotonic()
         boot = own_boot()
-        self._directory = directory or self._directory
+        self._directory = unescape_path(directory or "") or self._directory
         for writer, is_known in ((self._in_etcd, self._has_etcd), (self._in_directory, directory)):
             if is_known:
                 writer.add(

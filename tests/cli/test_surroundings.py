@@ -1,5 +1,6 @@
 """A launcher keeps working when its output stalls or its directories are replaced."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -13,6 +14,21 @@ from ftkit.launcher import leftovers
 from ftkit.launcher.directory import WorkingDirectory
 from ftkit.launcher.status_pipe import StatusReader
 from tests.cli.conftest import eventually
+
+CRASHES_ONCE = """
+import os, torch, ftkit
+model = torch.nn.Linear(2, 1)
+with ftkit.Manager() as manager:
+    model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.1))
+    for step in manager.steps(6):
+        optimizer.zero_grad()
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        if step == 3 and not os.path.exists("crashed"):
+            manager.save_checkpoint()
+            os.mkdir("crashed")
+            os._exit(1)
+"""
 
 
 @pytest.mark.slow
@@ -50,6 +66,26 @@ def test_a_restart_waits_for_a_replaced_directory_and_runs_its_script(start, tmp
     (tmp_path / "new").write_text("print('deployed')")
     (tmp_path / "new").rename(tmp_path / "train.py")
     assert (run.wait(), run.out) == (0, ["[trainer-0] deployed"])
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_job_saves_and_resumes_in_a_directory_whose_name_the_locale_cannot_decode(tmp_path, fork_server):
+    """The relative paths become absolute, and then pass through variables, messages and manifests."""
+    (folder := tmp_path / os.fsdecode(b"caf\xe9\xc2\xa0")).mkdir()
+    (folder / "train.py").write_text(CRASHES_ONCE)
+    flags = "--standalone --max-restarts 1 --checkpoint-dir saved --snapshot-dir parts --checkpoint-every 2"
+    command, options = (
+        [sys.executable, "-m", "ftkit"],
+        {"cwd": folder, "capture_output": True, "check": False},
+    )
+    done = subprocess.run([*command, "run", *flags.split(), "train.py"], **options)
+    assert done.returncode == 0, done.stderr.decode(errors="replace")
+    assert b"resumed at step" in done.stdout + done.stderr
+    assert b"could not" not in done.stdout + done.stderr
+    report = json.loads(subprocess.run([*command, "report", "saved", "--json"], **options).stdout)
+    assert (report["state"], len(report["faults"])) == ("finished", 1)
+    assert [*tmp_path.glob("caf*")] == [folder]
 
 
 def test_a_link_is_followed_only_when_its_earlier_target_is_gone(tmp_path, monkeypatch):
