@@ -10,6 +10,7 @@ from queue import Empty, SimpleQueue
 
 from ftkit.checkpoint.storage import Storage, redact
 from ftkit.cli.checks import Finding, fail, ok, warn
+from ftkit.config.paths import escape_path
 from ftkit.errors import FtkitError, StorageError
 
 LIMIT_S = 30.0
@@ -18,6 +19,10 @@ _NAME = "storage"
 _ADVICE = (
     "check that the bucket or the mount exists and has space, and that these credentials may write, list, "
     "read and delete there; see docs/checkpoints.md#storage"
+)
+_SOFT_DELETE = (
+    "soft delete bills every deleted checkpoint for that time; turn it off with `gcloud storage buckets "
+    "update --clear-soft-delete gs://BUCKET`"
 )
 
 
@@ -44,18 +49,25 @@ def _check(url: str) -> Finding:
             for folder in reversed(created := _missing_folders(storage)):
                 cleanup.callback(_remove, folder)  # It might hide a missing mount, or have the wrong owner.
             _try(storage)
+        kept_s = storage.soft_delete_s()
     except (FtkitError, OSError) as error:
         return fail(_NAME, str(error), _ADVICE)
     text = f"files in {storage.url} can be written, listed, read and deleted"
     if len(created) > 1:
         advice = "check the path, and that its file system is mounted; a job would create the folders"
-        return warn(_NAME, f"{text}, but {created[-1]} does not exist yet", advice)
+        return warn(_NAME, f"{text}, but {escape_path(str(created[-1]))} does not exist yet", advice)
+    if kept_s is None:
+        return warn(_NAME, f"{text}, but it is unknown whether the bucket keeps deleted files", _SOFT_DELETE)
+    if kept_s:
+        return warn(
+            _NAME, f"{text}, but the bucket keeps deleted files for {kept_s / 86400:g} days", _SOFT_DELETE
+        )
     return ok(_NAME, f"{text} (whether other machines see them was not tested)")
 
 
 def _missing_folders(storage: Storage) -> list[Path]:
     """Return the local folders that a write would create, innermost first."""
-    path = Path(storage.location)
+    path = Path(storage.path)
     return [one for one in (path, *path.parents) if storage.is_local and not one.exists()]
 
 

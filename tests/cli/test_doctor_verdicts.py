@@ -10,6 +10,7 @@ import json
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
@@ -70,6 +71,29 @@ def test_a_directory_that_is_unknown_or_unusable_is_not_ok(doctor, tmp_path):
     assert doctor("storage", "--checkpoint-dir", tmp_path / "share/run") == (1, ["fail"])
     (tmp_path / "file").touch()
     assert storage_finding(f"{tmp_path}/file").status == storage_finding("nonsense://a/b").status == "fail"
+
+
+@pytest.mark.parametrize(
+    ("bucket", "status", "text"),
+    [
+        (
+            {"kind": "storage#bucket", "softDeletePolicy": {"retentionDurationSeconds": "604800"}},
+            "warn",
+            "7 days",
+        ),
+        ({"kind": "storage#bucket", "softDeletePolicy": {"retentionDurationSeconds": "0"}}, "ok", ""),
+        ({"kind": "storage#bucket"}, "ok", ""),
+        ({}, "warn", "it is unknown"),
+    ],
+)
+def test_a_bucket_that_may_bill_deleted_checkpoints_is_not_ok(monkeypatch, bucket, status, text):
+    """The last answer is that of gcsfs for credentials that may use only the bucket's objects."""
+    client = SimpleNamespace(info={"bucket": {"name": "bucket", "type": "directory", **bucket}}.get)
+    monkeypatch.setattr("fsspec.get_filesystem_class", lambda protocol: SimpleNamespace)
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda url, **options: (client, "bucket/run"))
+    monkeypatch.setattr("ftkit.cli.storage_checks._try", lambda storage: None)
+    finding = storage_finding("gs://bucket/run")
+    assert (finding.status, text in finding.text) == (status, True)
 
 
 DEFECTS = {
