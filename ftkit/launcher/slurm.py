@@ -32,7 +32,9 @@ class SlurmJob:
     """The job in which this launcher runs. Outside Slurm, it never ends. Times are monotonic."""
 
     def __init__(self, env: Mapping[str, str], now: float) -> None:
-        self._env = {**env, "SLURM_TIME_FORMAT": "%s"}
+        # The user's defaults for `squeue`, such as SQUEUE_PARTITION, could hide the job.
+        self._env = {name: value for name, value in env.items() if not name.startswith("SQUEUE_")}
+        self._env["SLURM_TIME_FORMAT"] = "%s"
         self._id = env.get("SLURM_JOB_ID", "")
         self.can_ask = self._id.isdecimal() and shutil.which("squeue", path=env.get("PATH")) is not None
         self._began = now
@@ -91,8 +93,9 @@ class SlurmJob:
             text = subprocess.run(
                 command, env=self._env, capture_output=True, text=True, timeout=_RETRY_S, check=False
             ).stdout
-            # The id of an array's last task selects all its tasks.
-            if found := re.search(rf"^{self._id} RUNNING (\d+)$", text, re.M):
+            # The id of an array's last task selects all its tasks. A job is briefly SIGNALING while it gets
+            # the signals that announce a preemption.
+            if found := re.search(rf"^{self._id} (?:RUNNING|SIGNALING) (\d+)$", text, re.M):
                 return _monotonic(found[1])
         return None
 

@@ -29,6 +29,7 @@ def squeue(tmp_path):
     ("state", "left_s", "is_notice"),
     [
         ("RUNNING", 300, True),
+        ("SIGNALING", 300, True),
         ("RUNNING", 7200, False),
         ("COMPLETING", 300, False),
         ("RUNNING NONE", 9, False),
@@ -40,6 +41,15 @@ def test_a_signal_is_a_notice_only_shortly_before_the_end_of_a_running_job(squeu
     wait_until(lambda: not slurm.is_asking(now))
     assert slurm.take_notice(now) == (pytest.approx(left_s - REQUEUE_S, abs=5) if is_notice else None)
     assert slurm.take_notice(now) is None, "a second signal may come from scancel"
+
+
+def test_the_users_defaults_for_squeue_do_not_hide_the_job(squeue, tmp_path):
+    now = time.monotonic()
+    slurm = SlurmJob(squeue("RUNNING", 300) | {"SQUEUE_PARTITION": "other"}, now)
+    script = tmp_path / "squeue"
+    script.write_text(script.read_text().replace("\n", '\n[ -z "$SQUEUE_PARTITION" ] || exit 0\n', 1))
+    wait_until(lambda: not slurm.is_asking(now))
+    assert slurm.take_notice(now) is not None
 
 
 def test_a_busy_controller_delays_a_signal_only_briefly(squeue, tmp_path):
