@@ -81,7 +81,7 @@ def _is_open(endpoint: str) -> bool:
 
 def _embedded(found: str) -> Finding:
     """Test that `ftkit launch` could start an embedded etcd, by starting one and stopping it again."""
-    from ftkit.etcd.embedded import HOW_TO_GET_ONE, EtcdServer, find_etcd
+    from ftkit.etcd.embedded import HOW_TO_GET_A_NEWER_ONE, HOW_TO_GET_ONE, EtcdServer, find_etcd
 
     try:
         binary = find_etcd()
@@ -90,7 +90,8 @@ def _embedded(found: str) -> Finding:
             with open_etcd(settings, timeout_s=PROBE_S) as etcd:
                 version = etcd.status()[0].version
     except FtkitError as error:
-        return fail("etcd", str(error).removesuffix(f"; {HOW_TO_GET_ONE}"), HOW_TO_GET_ONE)
+        advice = HOW_TO_GET_A_NEWER_ONE if str(error).endswith(HOW_TO_GET_A_NEWER_ONE) else HOW_TO_GET_ONE
+        return fail("etcd", str(error).removesuffix(f"; {advice}"), advice)
     which = f"{binary}, {judge_version(version, own=True).text}"
     return ok("etcd", f"{found}`ftkit launch` can start one for each run: {which}")
 

@@ -112,7 +112,7 @@ def test_an_etcd_that_is_too_old_is_named(tmp_path, monkeypatch):
     """Ubuntu 22.04 has this release, which would fail on an unknown flag."""
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     monkeypatch.setenv("PATH", installed(tmp_path, "3.3.25"))
-    with pytest.raises(ConfigError, match=r"3\.3\.25/etcd is older than etcd 3\.4"):
+    with pytest.raises(ConfigError, match=r"3\.3\.25/etcd is older than etcd 3\.4(?!.*apt install)"):
         find_etcd()
 
 
