@@ -31,6 +31,7 @@ _REFUSED = {
     "--cpunodebind=NODE python train.py`",
     "virtual-local-rank": "select the device by LOCAL_RANK, or give each GPU a replica of its own with "
     "--replicas-per-node",
+    "print-completion": "read the flags in `ftkit run --help`",
 }
 """The flags that cannot apply, with the way to get their effect."""
 _DEFAULT_PORT = 29400
@@ -85,6 +86,11 @@ def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
         help="show the output of only these ranks",
     )
     add("--role", metavar="NAME", help="prefix of the lines of --tee (default: default)")
+    add(
+        "--log-line-prefix-template",
+        metavar="TEXT",
+        help="that whole prefix, with ${role_name}, ${local_rank}, ${rank} and ${hostname}",
+    )
     add("--module", dest="is_module", action="store_true", help="the same as -m")
     add("--no-python", action="store_true", help="execute the script itself")
     add("--run-path", action="store_true", help="run the script with Python, whatever its name")
@@ -201,6 +207,8 @@ def translate(args: argparse.Namespace) -> Iterator[str]:
         yield "--start-method has no effect, because each rank is a new process; see --standby"
     if args.log_dir and not (args.tee or args.redirects):
         yield "--log-dir gets no output without --tee 3 or --redirects 3"
+    if args.log_line_prefix_template and not args.tee:
+        yield "--log-line-prefix-template has no effect without --tee"
     if (args.replicas_per_node or 1) > 1 and (args.tee or args.redirects or args.local_ranks_filter):
         raise ConfigError(
             "--tee, --redirects and --local-ranks-filter apply to one replica group; with "
@@ -296,5 +304,5 @@ def rank_logs(args: argparse.Namespace, environ: Mapping[str, str]) -> RankLogs 
         redirects=args.redirects or {},
         tee=args.tee or {},
         shown=args.local_ranks_filter or frozenset(),
-        prefix=environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", PREFIX),
+        prefix=args.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", PREFIX),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import socket
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -48,7 +49,9 @@ class RankLogs:
         )
         is_shown = (is_teed or not is_redirected) and (rank in self.shown or not self.shown)
         template = Template(self.prefix if is_teed and json_origin() is None else "")
-        prefix = template.safe_substitute(role_name=env["ROLE_NAME"], local_rank=rank, rank=env["RANK"])
+        prefix = template.safe_substitute(
+            role_name=env["ROLE_NAME"], local_rank=rank, rank=env["RANK"], hostname=socket.gethostname()
+        )
         file = f"attempt_{env['TORCHELASTIC_RESTART_COUNT']}/{rank}/{name}.log"
         if isinstance(output, io.TextIOWrapper):
             output.reconfigure(newline="")  # A progress bar keeps its carriage returns.

@@ -1,8 +1,10 @@
 """`ftkit run` takes torchrun's command line. torchrun itself is the reference."""
 
+import io
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -77,6 +79,7 @@ def test_each_flag_of_torchrun_does_what_the_manuals_table_says(flag, plan, caps
     }
     others = {
         "standalone": "--replica-id a --role b",
+        "log_line_prefix_template": f"--tee 3 --log-dir {os.devnull}",
         "rdzv_backend": "--nnodes 2 --node_rank 1 --rdzv-endpoint localhost",
     }
     base = others.get(action.dest, TWO_NODES)
@@ -113,6 +116,16 @@ def test_the_script_and_its_arguments_are_those_that_torchrun_finds(line, plan):
 @pytest.mark.parametrize("line", ["-mpackage.train", "-m=package.train"])
 def test_a_modules_name_may_be_attached_to_its_flag(line, plan):
     assert plan(line)[0].argv[1:] == ("-m", "package.train")
+
+
+def test_the_prefix_of_a_line_comes_from_the_flag_or_its_variables_and_may_name_the_host(plan, capsys):
+    """torchrun has the flag since torch 2.14, so the comparison of all flags may lack it."""
+    line, old = f"--tee 3 --log-dir {os.devnull}", {"TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": "old"}
+    assert plan(f"{line} train.py", **old, PET_LOG_LINE_PREFIX_TEMPLATE="new")[0].logs.prefix == "new"
+    logs = plan(f"{line} --log_line_prefix_template ${{hostname}}/${{rank}}: train.py")[0].logs
+    env = {"LOCAL_RANK": "0", "RANK": "8", "ROLE_NAME": "", "TORCHELASTIC_RESTART_COUNT": "0"}
+    logs.forward(io.StringIO("text\n"), "stdout", env, print)
+    assert capsys.readouterr().out == f"{socket.gethostname()}/8:text\n"
 
 
 def test_standalone_jobs_do_not_share_an_exported_port(plan):
