@@ -205,6 +205,11 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         )
     if settings.embedded and "SLURM_ARRAY_TASK_ID" in environ and not args.standalone:
         say("this task of the array is a job of its own; pass --etcd if the tasks are replicas of one job")
+    if rendezvous is not None and not settings.token:
+        say(
+            "FTKIT_TOKEN is not set, so anyone who can connect to this group's nodes can pose as one of "
+            "them; see SECURITY.md"
+        )
     if spec.logs is not None and spec.logs.folder is not None:
         say(f"the ranks' log files are in {spec.logs.folder}")
     if not (spec.run_id or settings.embedded) and "KUBERNETES_SERVICE_HOST" in environ:
