@@ -427,13 +427,24 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         """Send a tensor to rank `dst`."""
+        self._check_peer(dst)
         many = _many(tensors)
         return self._launch(lambda backend: backend.send(many, dst, tag), ("send", dst), tracked=False)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:
         """Receive a tensor from rank `src`, in place."""
+        self._check_peer(src)
         many = _many(tensors)
         return self._launch(lambda backend: backend.recv(many, src, tag), ("recv", src), tracked=False)
+
+    def _check_peer(self, rank: int) -> None:
+        """Raise ConfigError unless `rank` is another rank. gloo crashes the process on a send to itself."""
+        session = self._session
+        if self.configured and session and (rank == session.rank or not 0 <= rank < session.size):
+            raise ConfigError(
+                f"rank {session.rank} of {session.size} cannot exchange a tensor with rank {rank}; "
+                "name another rank of the group"
+            )
 
 
 def _magnitude(value: object) -> int:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.distributed import HashStore, PrefixStore, TCPStore
 
-from ftkit.errors import Aborted, GroupError
+from ftkit.errors import Aborted, ConfigError, GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from tests.conftest import wait_until
 from tests.membership.quorums import agreed
@@ -81,6 +81,16 @@ def test_the_late_end_of_an_earlier_quorum_leaves_the_group_alone(join, groups, 
     old.end()
     groups[0].configure_from(a.wait(timeout_s=30))
     callbacks[0]("late")
+    assert groups[0].errored() is None
+
+
+@pytest.mark.parametrize("peer", [0, 1, -1])
+def test_a_send_or_receive_without_such_a_peer_is_refused(groups, peer):
+    """A ring that has shrunk to one member sends to itself, on which gloo crashes."""
+    groups[0].configure(HashStore(), "p", 0, 1)
+    for call in (groups[0].send, groups[0].recv):
+        with pytest.raises(ConfigError, match="name another rank"):
+            call(torch.ones(1), peer)
     assert groups[0].errored() is None
 
 
