@@ -96,4 +96,6 @@ class WrappingTransport:
         sending = self._send(publication, query.get("group", ""), int(query["to"]), int(query["tag"]))
         if sending is None:
             raise ValueError("this source cannot send to the requested rank of the requested process group")
+        # No connection shows when the receiver is done, so the end of the last send must suffice.
+        self._pool.start(lambda: sending.run(None), "transport-send")
         return json.dumps({"rank": sending.rank})

@@ -12,8 +12,11 @@ resharding. Nothing is pickled.
 A gloo group sends host memory. It is not used for tensors on a device, or when the source is on the same host
 and its memory can be read directly (`near.py`).
 
-An NCCL group sends from device to device (`nccl.py`). NCCL does not report that a peer has died or aborted.
-Both sides therefore keep the HTTP connection of the request open, and abort when it closes too early.
+An NCCL group sends from device to device (`nccl.py`).
+
+NCCL never reports that a peer has died or aborted, and gloo only sometimes (`gloo.py`). Both sides therefore
+keep the HTTP connection of the request open, and abort when it closes too early. The joiner also gives up a
+source that has gone silent (`joiner/watch.py`).
 
 Checksums would almost double the CPU time of a transfer over gloo.
 
@@ -39,15 +42,16 @@ from urllib.parse import quote
 
 import numpy as np
 import torch
-from torch.distributed import ProcessGroup
+from torch.distributed import ProcessGroup, Work
 
-from transport import wire
+from transport import gloo, wire
 from transport.api import Progress
 from transport.compat import DeprecatedGroupNames, WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Settings
 from transport.joiner.link import Garbled, Link, Lost
+from transport.joiner.watch import Watch
 from transport.nccl import Batched, Launcher, Peers, device_of
 from transport.source.memory import Memory
 from transport.source.publication import Content, Sending
@@ -83,13 +87,18 @@ class Pending(Protocol):
         """Wait for the operation. Raise an error or return False if it fails or times out."""
 
 
+Begin = Callable[[list[torch.Tensor], int, int], Pending]
+"""A function that begins a send or a receive, given the tensors, the other rank and the tag."""
+
+
 class Group(DeprecatedGroupNames):
     """A process group and this process's rank in it. All methods are thread-safe.
 
     Args:
         name: a name that is the same on all members and unique to this group.
         abort: a function that fails all pending operations on the group, and returns when none of them can
-            write into memory any more. Without it, aborting takes up to `timeout_s`.
+            write into memory any more. torch's gloo group needs none. With any other group that has none,
+            aborting takes up to `timeout_s`.
         timeout_s: the time limit for one message.
         device: the GPU of an NCCL group, or None for a group that sends host memory. An NCCL group needs
             `abort`, because an operation with a dead peer would otherwise never end.
@@ -171,9 +180,22 @@ class Group(DeprecatedGroupNames):
             else:
                 self.launcher.stop(why, abort)
 
+    def sending(self, is_peer_gone: Callable[[], bool]) -> Begin:
+        """Return the function with which `move` begins a send."""
+        return self._begin(self.peers.send, is_peer_gone)
+
+    def receiving(self, is_peer_gone: Callable[[], bool]) -> Begin:
+        """Return the function with which `move` begins a receive."""
+        return self._begin(self.peers.recv, is_peer_gone)
+
+    def _begin(self, on_host: Callable[..., Work], is_peer_gone: Callable[[], bool]) -> Begin:
+        if self.launcher is not None:
+            return partial(self.launcher.submit, is_peer_gone)
+        return partial(gloo.Message, on_host, lambda: self.ended, is_peer_gone)
+
     def move(
         self,
-        begin: Callable[[list[torch.Tensor], int, int], Pending],
+        begin: Begin,
         other: int,
         tag: int,
         tensors: Iterable[_Message],
@@ -268,13 +290,17 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             stack.callback(context.let_go, group)
             tag = group.new_tag()
             source = _request(group, context, link, tag)
-            if source is not None and launcher is not None:
-                yield from _receive_on_device(group, context, link, source, tag)
-            elif source is not None:
-                yield from _receive_on_host(group, context, source, tag)
+            if source is None:
+                return
+            watch = Watch(context, context.reference, link)
+            receive = _receive_on_host if launcher is None else _receive_on_device
+            with closing(receive(group, context, group.receiving(watch.is_gone), source, tag)) as received:
+                for nbytes in received:
+                    yield nbytes
+                    watch.restart()
 
     def _send(self, content: Content, label: str, to: int, tag: int) -> Sending | None:
-        """Begin to send the whole state to rank `to` of the process group.
+        """Prepare to send the whole state to rank `to` of the process group.
 
         Return None if the group cannot be used for this transfer.
         """
@@ -290,27 +316,21 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         lasting = ExitStack()  # held until the state has been sent
         lasting.enter_context(memory.reading(group.abort))
 
-        def send(work: Callable[[], None]) -> None:
+        def send(is_gone: Callable[[], bool] | None) -> None:
             with lasting:
                 try:
-                    work()
+                    _send_state(group, content, memory, to, tag, is_gone)
                 except Lost as error:
                     logger.info("version %s was not sent to rank %d: %s", content.version, to, error)
 
-        try:
-            if launcher is None:
-                work = partial(_send_from_host, group, content, memory, to, tag)
-                self._pool.start(partial(send, work), "transport-send")
-                return Sending(group.rank)
-            if not launcher.begin_transfer(receives=False):
-                lasting.close()
-                return None
-        except BaseException:
-            lasting.close()
-            raise
-        lasting.callback(launcher.end_transfer)
-        rest = partial(_send_from_device, group, content, memory, to, tag)
-        return Sending(group.rank, lambda is_gone: send(partial(rest, is_gone)))
+        if launcher is not None:
+            with ExitStack() as unless_begun:
+                unless_begun.callback(lasting.close)
+                if not launcher.begin_transfer(receives=False):
+                    return None
+                unless_begun.pop_all()
+            lasting.callback(launcher.end_transfer)
+        return Sending(group.rank, send)
 
 
 def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int | None:
@@ -328,47 +348,45 @@ def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int |
     return int(answer) if answer else None
 
 
-def _send_from_host(group: Group, content: Content, memory: Memory, to: int, tag: int) -> None:
-    parts = (_gather(content.views(memory, *each)) for each in messages(content.manifest))
-    for number, tensors in ((tag + 1, parts), (tag, iter([_seal()]))):
-        for _ in group.move(group.peers.send, to, number, tensors):
-            pass
-
-
-def _receive_on_host(group: Group, context: FetchContext, source: int, tag: int) -> Iterator[int]:
-    manifest, _, destination = context.work
-    places = (_place(destination.views(*each)) for each in messages(manifest))
-    with closing(group.move(group.peers.recv, source, tag + 1, places, context.deadline)) as received:
-        for (start, end), tensor in zip(messages(manifest), received, strict=True):
-            _spread(tensor, destination.views(start, end))
-            yield end - start
-    for _ in group.move(group.peers.recv, source, tag, [_seal()], context.deadline):
-        pass
-
-
-def _send_from_device(
-    group: Group, content: Content, memory: Memory, to: int, tag: int, is_gone: Callable[[], bool]
+def _send_state(
+    group: Group, content: Content, memory: Memory, to: int, tag: int, is_gone: Callable[[], bool] | None
 ) -> None:
-    """Send a state over NCCL. `is_gone` returns whether the receiver has closed its HTTP connection."""
-    assert group.launcher is not None
-    parts = (content.tensors(memory, *each) for each in messages(content.manifest))
-    for _ in group.move(partial(group.launcher.submit, is_gone), to, tag + 1, chain([[_opening()]], parts)):
+    """Send a state. `is_gone` returns whether the receiver has closed its HTTP connection."""
+    spans = messages(content.manifest)
+    parts: Iterable[list[torch.Tensor]]
+    if group.launcher is None:
+        parts, seal = ([_gather(content.views(memory, *each))] for each in spans), _seal()
+    else:
+        parts = chain([[_opening()]], (content.tensors(memory, *each) for each in spans))
+        seal = _device_seal(tag)
+    for _ in group.move(group.sending(is_gone or (lambda: False)), to, tag + 1, parts):
         pass
     # The receiver closes the connection as soon as it has the seal, so that is no longer a sign of failure.
-    for _ in group.move(partial(group.launcher.submit, lambda: False), to, tag, [_device_seal(tag)]):
+    for _ in group.move(group.sending(lambda: False), to, tag, [seal]):
         pass
     # A send completes before its receive. The receiver would abort if `withdraw` closed the connection now.
     until = time.monotonic() + group.timeout_s
-    while not (is_gone() or group.ended or time.monotonic() > until):
+    while not (is_gone is None or is_gone() or group.ended or time.monotonic() > until):
         time.sleep(0.001)
 
 
-def _receive_on_device(
-    group: Group, context: FetchContext, link: Link, source: int, tag: int
-) -> Iterator[int]:
-    assert group.launcher is not None
+def _receive_on_host(
+    group: Group, context: FetchContext, begin: Begin, source: int, tag: int
+) -> Generator[int, None, None]:
     manifest, _, destination = context.work
-    begin = partial(group.launcher.submit, link.gone)
+    places = (_place(destination.views(*each)) for each in messages(manifest))
+    with closing(group.move(begin, source, tag + 1, places, context.deadline)) as received:
+        for (start, end), tensor in zip(messages(manifest), received, strict=True):
+            _spread(tensor, destination.views(start, end))
+            yield end - start
+    for _ in group.move(begin, source, tag, [_seal()], context.deadline):
+        pass
+
+
+def _receive_on_device(
+    group: Group, context: FetchContext, begin: Begin, source: int, tag: int
+) -> Generator[int, None, None]:
+    manifest, _, destination = context.work
     places = chain([[_opening()]], (destination.tensors(*each) for each in messages(manifest)))
     with closing(group.move(begin, source, tag + 1, places, context.deadline)) as received:
         next(received)

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,7 +19,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore, TCPStore
 
-from transport import DistributedTransport, HTTPTransport, Progress, TransportTimeout, pg
+from tests.timing import limit
+from transport import DistributedTransport, HTTPTransport, Progress, TransportAborted, TransportTimeout, pg
 from transport.state.encoded import encode
 
 Make = Callable[..., HTTPTransport]
@@ -306,6 +308,34 @@ def test_a_source_that_does_not_send_costs_the_timeout_and_no_more(
     assert_same(here.fetch(state(0.0), deadline_s=15), state())
 
 
+def test_half_of_the_time_is_left_for_http_if_only_the_group_is_silent(
+    job: Callable[..., Job], assert_same: Same
+) -> None:
+    """The source answers over HTTP, and the group's timeout is far beyond the deadline."""
+    here = job(2, timeout_s=60.0)
+    here.groups[0].mute = True
+    here.publish(state())
+    with pytest.MonkeyPatch.context() as patch:  # The joiner's clock runs 20 times as fast.
+        begun = time.monotonic()
+        clock = SimpleNamespace(monotonic=lambda: begun + 20 * (time.monotonic() - begun))
+        patch.setattr("transport.joiner.watch.time", clock)
+        assert_same(here.fetch(state(0.0), deadline_s=20), state())
+
+
+@pytest.mark.timing
+def test_an_abort_ends_a_fetch_that_waits_for_a_message(job: Callable[..., Job]) -> None:
+    """torch's `abort` does nothing for gloo, so the wait would last until the group's timeout."""
+    here = job(2, timeout_s=60.0)
+    here.groups[0].mute = True
+    here.groups[0].before_first = here.members[1].abort
+    here.publish(state())
+    begun = time.monotonic()
+    with pytest.raises(TransportAborted):
+        here.fetch(state(0.0), deadline_s=60)
+    here.members[0].withdraw()
+    assert time.monotonic() - begun < limit(1.0)
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_only_the_unsent_data_of_a_killed_source_is_fetched_again(
@@ -379,11 +409,11 @@ def test_small_tensors_take_little_memory_however_many_there_are(
 ) -> None:
     """Small tensors are copied into shared messages, which would duplicate the state without a size limit."""
     many = [torch.full((60_000,), float(i)) for i in range(150)]
-    limit = (pg.UNDER_WAY + 1) * (pg.SHARED + pg.LARGE)
+    most = (pg.UNDER_WAY + 1) * (pg.SHARED + pg.LARGE)
     here = job(2)
     here.publish(many)
     assert_same(here.fetch([torch.zeros(60_000) for _ in many]), many)
-    assert pg.SHARED <= here.groups[0].most_bytes <= limit < size_of(many) / 2
+    assert pg.SHARED <= here.groups[0].most_bytes <= most < size_of(many) / 2
 
 
 def test_the_released_name_cut_still_aborts_a_group() -> None:

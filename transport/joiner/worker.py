@@ -200,10 +200,12 @@ class Worker:
             etag = {"If-Match": f'"{context.etag}"'}
             ask(link, context.version, f"data?{query}", etag, method="HEAD", wait_s=wait_s)
         with context.changed:
+            # If a transfer over a process group fails, this source may be asked for checksums before data.
+            source.ready = True
+            context.changed.notify_all()
             while not context.begun:
                 context.wait()
-            source.ready, source.last = True, "is ready"
-            context.changed.notify_all()
+            source.last = "is ready"
         self._add_streams(link)
 
     def _parse(self, raw: bytes) -> Manifest:

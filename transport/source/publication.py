@@ -65,11 +65,11 @@ class Sending(NamedTuple):
 
     rank: int
     """The source's rank in the group."""
-    run: Callable[[Callable[[], bool]], None] | None = None
-    """The function that sends the state, or None if a background thread is already sending it.
+    run: Callable[[Callable[[], bool] | None], None]
+    """The function that sends the state.
 
     Call it once, after the HTTP response has been sent. Pass it a function that returns whether the client
-    has disconnected.
+    has disconnected, or None if there is no connection.
     """
 
 

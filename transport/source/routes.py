@@ -276,8 +276,7 @@ def _sent(request: Request, publication: Content) -> Response:
     if sending is None:
         return _checked(b"")
     response = _checked(str(sending.rank).encode())
-    if sending.run is not None:
-        response.afterwards, response.close = sending.run, True
+    response.afterwards, response.close = sending.run, True
     return response
 
 
