@@ -23,7 +23,7 @@ from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
 from ftkit.config import add_arguments as add_settings
 from ftkit.errors import ConfigError
-from ftkit.lab.chaos.live import Live, Roster, look, why_impossible
+from ftkit.lab.chaos.live import Live, Roster, lease_ttl_of, look, why_impossible
 from ftkit.lab.chaos.run import say
 from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, TABLE
 from ftkit.lab.faults.plan import Fault, plan
@@ -111,7 +111,7 @@ def run(args: argparse.Namespace) -> int:
             seconds=args.seconds,
             groups=len(roster.members),
             every_s=args.every,
-            lease_ttl=settings.lease_ttl,
+            lease_ttl=args.lease_ttl or lease_ttl_of(etcd, settings.job) or settings.lease_ttl,
             kinds=[kind for kind in chosen if kind not in reasons],
             turmoil=args.turmoil,
         )

@@ -235,6 +235,11 @@ class Etcd(Closing):
         response = self.channel.call(lambda c: c.leasestub.LeaseTimeToLive, request)
         return float(max(0, response.TTL))
 
+    def granted_ttl(self, lease: int) -> int:
+        """Return the seconds for which each renewal extends a lease, or 0 if it has expired."""
+        request = rpc.LeaseTimeToLiveRequest(ID=lease)
+        return int(self.channel.call(lambda c: c.leasestub.LeaseTimeToLive, request).grantedTTL)
+
     def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
         """Revoke a lease if it still exists, which deletes its keys."""
         request = rpc.LeaseRevokeRequest(ID=lease)

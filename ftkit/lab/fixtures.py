@@ -10,6 +10,7 @@ Everything that a fixture starts is stopped when the test ends. See docs/chaos.m
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,15 +18,19 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, EtcdError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer
-from ftkit.lab.chaos.live import Live, Roster, why_impossible
+from ftkit.lab.chaos.live import Live, Roster, lease_ttl_of, why_impossible
 from ftkit.lab.faults import netns
+from ftkit.lab.faults.kinds import LONG, SHORT, TABLE
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.proxy import Proxy
-from ftkit.lab.faults.strikes import LOOK_S
+from ftkit.lab.faults.strikes import LOOK_S, NoEffect, confirm
 from ftkit.lab.job import Launch
+
+LEASES = {SHORT: 0.4, LONG: 2.0}
+"""The default duration of a temporary fault, as a multiple of the job's lease TTL."""
 
 
 @dataclass
@@ -42,8 +47,8 @@ class LaunchedJob:
     def wait(self, condition: Callable[[Roster], bool], what: str, timeout_s: float = 60.0) -> Roster:
         """Poll the job's membership in etcd until `condition` accepts it, and return that `Roster`.
 
-        Temporary faults are undone on schedule during the wait. A timeout or an exit of the launcher raises
-        AssertionError. The error includes the last lines of the job's output.
+        A timeout or an exit of the launcher raises AssertionError. The error includes the last lines of the
+        job's output.
         """
         deadline = time.monotonic() + timeout_s
         while not condition(roster := self.live.look()):
@@ -65,16 +70,64 @@ class LaunchedJob:
         )
         return roster.epoch.id
 
-    def strike(self, kind: str, replica_id: str = "", *, lasting: float = 0.0) -> str:
-        """Inject a fault into a replica group now, and return a description of the fault.
+    def strike(
+        self, kind: str, replica_id: str = "", *, lasting: float = 0.0, timeout_s: float = 60.0
+    ) -> str:
+        """Inject a fault into a replica group, wait until it has taken effect, and return its description.
 
-        `kind` is one of the fault kinds that `ftkit chaos` accepts.
+        Args:
+            kind: one of the fault kinds that `ftkit chaos` accepts.
+            replica_id: the group to hit; by default, the first one.
+            lasting: the seconds after which a temporary fault ends. 0 selects the kind's default.
+            timeout_s: how long the script may take to leave after a drain, or to reach the fault's phase.
+
+        Raises:
+            ConfigError: this job cannot have such a fault.
+            NoEffect: the fault did not take effect.
         """
-        names = [target.replica_id for target in self.live.look().targets]
-        victim = names.index(replica_id) if replica_id else -1
-        if reason := why_impossible(kind, self.live.roster):
+        roster = self.live.look()
+        if reason := why_impossible(kind, roster):
             raise ConfigError(reason)
-        return self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))
+        if replica_id and not TABLE[kind].whom:
+            raise ConfigError(f"{kind} hits all replica groups; omit the name {replica_id!r}")
+        names = [target.replica_id for target in roster.targets]
+        if replica_id and replica_id not in names:
+            why = roster.why_not.get(replica_id, f"the job's members are {names}")
+            raise ConfigError(f"{kind} cannot hit {replica_id!r}: {why}")
+        victim, lasting = names.index(replica_id) if replica_id else 0, self._duration(kind, lasting)
+        text = self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))
+        if TABLE[kind].lasts:  # The fault ends on time, whatever the test does meanwhile.
+            threading.Thread(target=self._end_faults, name="chaos timer", daemon=True).start()
+        if TABLE[kind].phase:
+            self.live.confirm_requests(timeout_s)
+        if kind == "drain":
+            old = roster.targets[victim]
+            confirm(
+                lambda: all(member.incarnation != old.incarnation for member in self.live.look().members),
+                f"{old.replica_id} did not leave the job after SIGTERM",
+                timeout_s=timeout_s,
+            )
+        return text
+
+    def _duration(self, kind: str, lasting: float) -> float:
+        if lasting < 0:
+            raise ConfigError(f"`lasting` must not be negative, got {lasting}")
+        if not TABLE[kind].lasts or (lasting and kind != "expire-lease"):
+            return lasting
+        try:
+            lease_ttl = lease_ttl_of(self.live.etcd, self.name)
+        except EtcdError as error:
+            raise NoEffect(f"{kind} needs the job's lease TTL from etcd: {error}") from error
+        if not lease_ttl:
+            raise NoEffect(f"{kind} needs the job's lease TTL, but no member has a lease")
+        if 0 < lasting <= lease_ttl:
+            raise ConfigError(f"a lease of {lease_ttl} s may outlast {lasting=:g}; raise or omit `lasting`")
+        return lasting or LEASES[TABLE[kind].lasts] * lease_ttl
+
+    def _end_faults(self) -> None:
+        while self.live.lasting:
+            time.sleep(LOOK_S)
+            self.live.lasting.take_back()
 
 
 @pytest.fixture

@@ -355,10 +355,11 @@ class LocalJob(Closing):
             undo = self.victim(name).strike(kind, fault.chance)
         else:
             if kind in AT_REJOIN:  # The order below is for the restarted process.
-                self.victim(name).strike("kill", fault.chance)
+                self.victim(name).strike("kill", fault.chance, may_be_dead=True)
             self.orders.give(name, order_for(fault))
             if kind in TAKES_TWO and kind not in AT_REJOIN:
-                self.victim(self.names[(fault.victim + 1) % len(self.names)]).strike("kill")
+                other = self.names[(fault.victim + 1) % len(self.names)]
+                self.victim(other).strike("kill", may_be_dead=True)
         self.lasting.add(fault.lasting, name, undo)
         return str(fault)
 

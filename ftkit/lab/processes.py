@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ftkit.keeper.linux import open_pidfd, send_signal
-from ftkit.keeper.processes import parent_of
+from ftkit.keeper.processes import is_ending, is_suspended, parent_of
 from ftkit.lab.faults.kinds import TABLE
-from ftkit.lab.faults.strikes import Undo
+from ftkit.lab.faults.strikes import NoEffect, Undo, confirm
 from ftkit.lab.journal import write
 
 
@@ -86,11 +86,14 @@ class Victim:
     The operating system reuses pids. Without this check, a signal could hit an unrelated process.
     """
 
-    def strike(self, kind: str, chance: float = 0.0) -> Undo | None:
+    def strike(self, kind: str, chance: float = 0.0, *, may_be_dead: bool = False) -> Undo | None:
         """Inject a signal-based fault, such as a kill or a freeze, into this replica group.
 
         After SIGSTOP, return a function that resumes the processes. Otherwise return None. If the fault
         targets only one of several ranks, `chance` (at least 0 and less than 1) selects the rank.
+
+        Raises:
+            NoEffect: a process does not die or stop, or there is no process and `may_be_dead` is false.
         """
         number, whom = TABLE[kind].act, TABLE[kind].whom
         assert isinstance(number, signal.Signals), "this kind of fault must be a signal"
@@ -102,12 +105,23 @@ class Victim:
         struck = {pid: opened.pop(pid) for pid in self._pids(whom, chance) if pid in opened}
         for unused in opened.values():
             os.close(unused)
+        if not struck and not may_be_dead:
+            raise NoEffect(
+                f"{self.name} has no {'keeper' if whom == 'keeper' else 'process'} that {kind} could hit"
+            )
         # A host is lost at once. Between two kills, the trainer could start a new keeper that survives it.
         for descriptor in struck.values() if number == signal.SIGKILL and len(struck) > 1 else ():
             with contextlib.suppress(ProcessLookupError):
                 send_signal(descriptor, signal.SIGSTOP)
         self._signal(number, struck)
-        return (lambda: self._signal(signal.SIGCONT, struck)) if number == signal.SIGSTOP else None
+        undo = (lambda: self._signal(signal.SIGCONT, struck)) if number == signal.SIGSTOP else None
+        if number != signal.SIGTERM:  # The script decides how long it takes to leave.
+            confirm(
+                lambda: all(is_ending(pid) or (undo is not None and is_suspended(pid)) for pid in struck),
+                f"the processes of {self.name} did not react to {number.name}",
+                undo,
+            )
+        return undo
 
     def _pids(self, whom: str, chance: float) -> list[int]:
         if not self.is_meant():

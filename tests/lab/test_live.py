@@ -20,12 +20,13 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.keeper.processes import process_state
-from ftkit.lab.chaos.live import Live, look
+from ftkit.lab.chaos.live import Live, lease_ttl_of, look
 from ftkit.lab.faults.orders import Orders
 from ftkit.lab.faults.plan import Fault, plan
-from ftkit.lab.faults.strikes import run_faults
+from ftkit.lab.faults.strikes import NoEffect, run_faults
 from ftkit.lab.fixtures import LaunchedJob
 from ftkit.lab.processes import keepers_of
+from tests.conftest import wait_until
 
 TRAINER = Path(__file__).parents[1] / "runtime" / "trainer.py"
 
@@ -51,9 +52,11 @@ def sleeper() -> Iterator[Callable[..., int]]:
         process.wait()
 
 
-def put(etcd: Etcd, job: str, name: str, pid: int, *, host: str = "", incarnation: str = "i") -> None:
+def put(
+    etcd: Etcd, job: str, name: str, pid: int, *, host: str = "", incarnation: str = "i", lease: int = 0
+) -> None:
     record = Record(replica_id=name, incarnation=incarnation, host=host or socket.gethostname(), pid=pid)
-    etcd.put(f"/ftkit/{job}/members/{name}", msgspec.json.encode(record))
+    etcd.put(f"/ftkit/{job}/members/{name}", msgspec.json.encode(record), lease)
 
 
 def test_a_process_that_cannot_be_verified_as_a_member_is_not_signalled(
@@ -87,6 +90,64 @@ def test_a_process_that_cannot_be_verified_as_a_member_is_not_signalled(
     assert process_state(mine) != "T"
     with pytest.raises(ConfigError, match=r"chaos\.py"):
         live.strike(Fault(at=0.0, kind="etcd-wipe"))
+
+
+@pytest.mark.parametrize(
+    "kind", ["kill-keeper", "expire-lease", "revoke-lease", "revoke-all", "hang-in-loader"]
+)
+def test_a_fault_that_finds_nothing_to_hit_counts_as_skipped(
+    etcd: Etcd, job: str, sleeper: Callable[..., int], kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This member has no keeper, no lease and no injector."""
+    monkeypatch.setattr("ftkit.lab.faults.strikes.RETRY_S", 0.0)
+    monkeypatch.setattr(Live, "ready_for", lambda *_: True)
+    put(etcd, job, "a", sleeper(FTKIT_REPLICA_ID="a"))
+    said: list[str] = []
+    assert run_faults(Live(etcd, job), [Fault(at=0.0, kind=kind, victim=0)], say=said.append) == ([], 1)
+    assert said
+    assert all("had no effect" in line for line in said)
+
+
+def test_a_strike_in_a_test_raises_unless_it_takes_effect(
+    etcd: Etcd, job: str, sleeper: Callable[..., int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This member stays registered after SIGTERM, and never reaches a phase of a step."""
+    monkeypatch.setattr(Orders, "of_process", lambda pid: Orders(tmp_path))
+    made = LaunchedJob(None, Live(etcd, job), tmp_path / "log", job)  # type: ignore[arg-type]
+    with pytest.raises(NoEffect, match="no member"):
+        made.strike("kill")
+    put(etcd, job, "a", sleeper(FTKIT_REPLICA_ID="a"))
+    with pytest.raises(NoEffect, match="did not reach the phase 'save'"):
+        made.strike("kill-in-save", "a", timeout_s=0.05)
+    assert not Orders(tmp_path).waiting()
+    with pytest.raises(NoEffect, match="did not leave"):
+        made.strike("drain", "a", timeout_s=0.05)
+
+
+def test_a_strike_in_a_test_follows_the_jobs_lease_and_refuses_bad_arguments(
+    etcd: Etcd, job: str, sleeper: Callable[..., int], tmp_path: Path
+) -> None:
+    for name in ("a", "b"):
+        put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), lease=etcd.grant(300))
+    made = LaunchedJob(None, Live(etcd, job), tmp_path / "log", job)  # type: ignore[arg-type]
+    assert lease_ttl_of(etcd, job) == 300
+    for kind, name, lasting, message in (
+        ("expire-lease", "a", 6, "a lease of 300 s may outlast"),
+        ("freeze", "a", -1, "negative"),
+        ("kill", "c", 0, r"members are \['a', 'b'\]"),
+        ("kil", "a", 0, "choose from kill,"),
+        ("revoke-all", "a", 0, "omit the name"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            made.strike(kind, name, lasting=lasting)
+    first, second = (member.pid for member in look(etcd, job).members)
+    assert made.strike("freeze", "a").endswith("for 600.0 s")
+    made.strike("blink", "b", lasting=0.1)
+    wait_until(lambda: process_state(second) != "T")  # The test does not have to poll the job.
+    assert process_state(first) == "T"
+    made.live.close()
+    made.strike("revoke-lease")
+    assert [member.replica_id for member in look(etcd, job).members] == ["b"]
 
 
 def test_the_last_member_that_holds_the_state_is_spared(

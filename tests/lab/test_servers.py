@@ -13,6 +13,7 @@ import pytest
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.lab.faults.servers import Servers, impossible
+from ftkit.lab.faults.strikes import NoEffect
 from ftkit.launcher.guardian import kill, processes
 
 
@@ -115,6 +116,16 @@ def test_the_database_is_filled_even_if_etcd_updates_its_size_late(tmp_path: Pat
             client.put("/ftkit/j/x", b"x")
     finally:
         servers.stop()
+
+
+@pytest.mark.parametrize("kind", ["revoke-lease", "revoke-all", "etcd-compact", "etcd-kill", "etcd-freeze"])
+def test_a_fault_against_an_etcd_that_does_not_run_is_not_reported_as_injected(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    servers = Servers(tmp_path, "j")
+    monkeypatch.setattr(servers, "client", lambda: Etcd(EtcdSettings(endpoints=servers.urls, timeout_s=0.1)))
+    with pytest.raises(NoEffect, match=kind):
+        servers.strike(kind, 0.0, "a")
 
 
 def test_an_unsupported_fault_is_rejected_with_a_reason() -> None:

@@ -39,7 +39,7 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     }
     if job.history.newest_life(victim) is old:
         # The process is still alive, for example because it is frozen or hung.
-        job.victim(victim).strike("kill")
+        job.victim(victim).strike("kill", may_be_dead=True)
     again = wait_restart(job, victim, old)
     started = max(again.since, failed_at)  # A standby is older than the failure.
     wait_commits(job, job.names, 5, started, groups)

@@ -13,7 +13,7 @@ from ftkit.lab.faults.kinds import PARTITIONS, TABLE, TOTAL
 from ftkit.lab.faults.netns import Machines
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.proxy import Proxy
-from ftkit.lab.faults.strikes import Undo
+from ftkit.lab.faults.strikes import Undo, confirm
 from ftkit.lab.job import LocalJob, Setup, find_script
 from ftkit.lab.journal import Line
 from ftkit.lab.processes import keepers_of
@@ -138,7 +138,7 @@ class ChaosJob(LocalJob):
             victims = [*map(self.victim, self.names)]
             for part in ("kill-keeper", "lose-machine"):  # No keeper may live to report a peer's death.
                 for victim in victims:
-                    victim.strike(part)
+                    victim.strike(part, may_be_dead=True)
             undo = self.etcd.strike("etcd-wipe", fault.chance) if fault.lasting else None
         elif kind in PARTITIONS:
             assert self._machines is not None, "partitions need network namespaces"
@@ -146,8 +146,21 @@ class ChaosJob(LocalJob):
             near = {*self.names, *(() if kind == "part-data" else (ETCD,))}.difference(away)
             undo = self._machines.cut(away, near)
         elif TABLE[kind].whom == "network":
-            undo = self._ways[name].strike(kind, fault.chance, self.setup.lease_ttl)
+            undo = self._disturb(name, fault)
         else:
             undo = self.etcd.strike(kind, fault.chance, name)
         self.lasting.add(fault.lasting, name, undo)
         return str(fault)
+
+    def _disturb(self, name: str, fault: Fault) -> Undo | None:
+        """Inject a fault between a group and etcd, and wait until it has hit some of the group's traffic."""
+        proxy, lease_ttl = self._ways[name], self.setup.lease_ttl
+        before = proxy.num_hits
+        undo = proxy.strike(fault.kind, fault.chance, lease_ttl)
+
+        def has_hit() -> bool:
+            self.look()
+            return proxy.num_hits > before
+
+        confirm(has_hit, f"{fault.kind} hit no traffic of {name}", undo, 3 * lease_ttl)
+        return undo

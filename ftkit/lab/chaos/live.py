@@ -24,7 +24,7 @@ from ftkit.lab.faults.kinds import FROM_OUTSIDE, HANGS, ON_REQUEST, SICK, TABLE
 from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.servers import revoke
-from ftkit.lab.faults.strikes import LOOK_S, Lasting
+from ftkit.lab.faults.strikes import CONFIRM_S, LOOK_S, Lasting, NoEffect, Undo, confirm
 from ftkit.lab.journal import write
 from ftkit.lab.processes import Victim, keepers_of, variables_of
 
@@ -113,10 +113,18 @@ def look(etcd: Etcd, job: str) -> Roster:
     )
 
 
+def lease_ttl_of(etcd: Etcd, job: str) -> int:
+    """Return the longest TTL that etcd has granted to a member of the job, or 0 if no member has a lease."""
+    records = etcd.list(JobKeys(job).members)[0]
+    return max((etcd.granted_ttl(record.lease) for record in records if record.lease), default=0)
+
+
 def why_impossible(kind: str, roster: Roster) -> str:
     """Return why a kind of fault cannot be injected into a running job, or "" if it can."""
     if kind in FROM_OUTSIDE:
         return ""
+    if kind not in TABLE:
+        return f"there is no fault {kind!r}; choose from {', '.join((*FROM_OUTSIDE, *ON_REQUEST, *SICK))}"
     if kind not in (*ON_REQUEST, *SICK):
         return f"{kind} cannot be injected into a running job; run scripts/chaos.py --faults {kind}"
     if kind in HANGS and roster.trains_locally:
@@ -242,34 +250,64 @@ class Live:
         )
 
     def strike(self, fault: Fault) -> str:
-        """Inject a fault and return a description of it."""
+        """Inject a fault and return a description of it. Raise NoEffect if it does not take effect.
+
+        A fault that the trainer injects into itself is only requested; see `wait_for_requests`.
+        """
         kind, targets = fault.kind, self.roster.targets
         if reason := why_impossible(kind, Roster(trains_locally=self.roster.trains_locally)):
             raise ConfigError(reason)
-        chosen = targets if fault.victim < 0 else [targets[fault.victim % len(targets)]]
+        if not targets:
+            raise NoEffect(f"job {self.job} has no member on this host that {kind} could hit")
+        chosen = [targets[max(0, fault.victim) % len(targets)]] if TABLE[kind].whom else targets
         if kind in (*ON_REQUEST, *SICK):
             return self._request(fault, chosen[0])
-        if TABLE[kind].act:
-            target = chosen[0]
-            name, pid = target.replica_id, target.pid
-            victim = Victim(name, pid, self.journal, lambda: not why_not(target, self.job))
-            self.lasting.add(fault.lasting, name, victim.strike(kind, fault.chance))
-            lasting = f" for {fault.lasting:.1f} s" if fault.lasting else ""
-            return f"{kind} {name} (pid {pid}){lasting}"
         try:
+            if TABLE[kind].act:
+                return self._signal(fault, chosen[0])
             for target in chosen:
                 write(self.journal, "fault", kind=kind, pid=target.pid, replica=target.replica_id)
-                revoke(self.etcd, JobKeys(self.job).member_of(target.replica_id))
+            revoke(self.etcd, *(JobKeys(self.job).member_of(target.replica_id) for target in chosen))
         except EtcdError as error:
-            return f"{kind}: {error}"
+            raise NoEffect(f"{kind} needs an answer from etcd: {error}") from error
         return f"{kind} of {', '.join(target.replica_id for target in chosen)}"
+
+    def _signal(self, fault: Fault, target: Record) -> str:
+        name, pid = target.replica_id, target.pid
+        victim = Victim(name, pid, self.journal, lambda: not why_not(target, self.job))
+        end = time.monotonic() + fault.lasting
+        undo = (
+            self._expire(victim) if fault.kind == "expire-lease" else victim.strike(fault.kind, fault.chance)
+        )
+        self.lasting.add(end - time.monotonic(), name, undo)
+        lasting = f" for {fault.lasting:.1f} s" if fault.lasting else ""
+        return f"{fault.kind} {name} (pid {pid}){lasting}"
+
+    def _expire(self, victim: Victim) -> Undo | None:
+        """Suspend a replica's keeper, and wait until etcd has deleted the replica's registration."""
+        key = JobKeys(self.job).member_of(victim.name)
+        before = self.etcd.get(key)
+        if before is None:
+            raise NoEffect(f"{victim.name} has no lease that could expire")
+        limit_s = self.etcd.granted_ttl(before.lease) + CONFIRM_S
+
+        def has_expired() -> bool:
+            self.lasting.take_back()
+            return (now := self.etcd.get(key)) is None or now.lease != before.lease
+
+        undo = victim.strike("expire-lease")
+        assert undo is not None, "a suspended process can be resumed"
+        with contextlib.ExitStack() as unless_expired:  # Ctrl-C must not leave the keeper suspended either.
+            unless_expired.callback(undo)
+            confirm(has_expired, f"the lease of {victim.name} did not expire", timeout_s=limit_s)
+            unless_expired.pop_all()
+        return undo
 
     def _request(self, fault: Fault, target: Record) -> str:
         """Ask a trainer to inject a fault into itself when it reaches the fault's phase."""
         name, orders = target.replica_id, Orders.of_process(target.pid)
         if orders is None:  # The process has just exited, or was started without the injector.
-            self.withdrawn.append(fault)
-            return f"skipped {fault.kind}: {name} (pid {target.pid}) does not run the fault injector"
+            raise NoEffect(f"{name} (pid {target.pid}) does not run the fault injector")
         journal = str(self.journal.resolve()) if self.journal else ""
         orders.give(name, msgspec.structs.replace(order_for(fault), journal=journal))
         self._requests[name] = _Request(fault, orders, target.incarnation, time.monotonic())
@@ -284,6 +322,18 @@ class Live:
         while time.monotonic() < deadline and any(n in r.orders.waiting() for n, r in self._requests.items()):
             self.look()
             time.sleep(LOOK_S)
+
+    def confirm_requests(self, timeout_s: float) -> None:
+        """Wait until all requested faults have happened. Otherwise withdraw them, and raise NoEffect."""
+        before = len(self.withdrawn)
+        self.wait_for_requests(time.monotonic() + timeout_s)
+        for name in [*self._requests]:
+            self._withdraw(name)
+        for fault in self.withdrawn[before:]:
+            raise NoEffect(
+                f"{fault.kind} did not happen, because the trainer exited or did not reach the phase "
+                f"{TABLE[fault.kind].phase!r} within {timeout_s:g} s"
+            )
 
     def close(self) -> None:
         """Resume all suspended processes, and withdraw the requested faults that have not happened yet."""

@@ -74,7 +74,9 @@ def as_text(report: ChaosReport) -> str:
     sizes = " and then ".join(f"{size // 1024} KiB" for size in report.etcd_bytes)
     lines += [f"etcd database size: {sizes}", *(f"  FAILED  {leak}" for leak in report.leaks), *report.audit]
     if report.num_skipped:
-        lines.append(f"{report.num_skipped} planned faults were not injected before the run ended")
+        lines.append(
+            f"{report.num_skipped} planned faults were not injected before the run ended, or had no effect"
+        )
     pace = f"{report.fault_free_steps_per_s:.1f} steps/s before the faults"
     lines.append(
         f"goodput {100 * report.goodput:.1f} %: {report.steps} steps in {report.seconds:g} s, {pace}"

@@ -76,6 +76,8 @@ class Proxy(Closing):
         """The number of connections accepted so far."""
         self.num_bytes = 0
         """The number of bytes forwarded so far, in both directions."""
+        self.num_hits = 0
+        """How often a fault has affected traffic so far."""
         self._rng = random.Random(seed)
         self._weather = CLEAR
         self._writers: set[asyncio.StreamWriter] = set()
@@ -154,6 +156,7 @@ class Proxy(Closing):
     async def _reset(self) -> int:
         for writer in self._writers:
             _abort(writer)
+        self.num_hits += len(self._writers) // 2
         return len(self._writers) // 2
 
     async def _serve(
@@ -190,6 +193,7 @@ class Proxy(Closing):
         while True:
             arrived_at, data = await arrivals.get()
             while self._weather.silent or (left := arrived_at + self._weather.delay_s - time.monotonic()) > 0:
+                self.num_hits += 1
                 await asyncio.sleep(_LOOK_S if self._weather.silent else min(left, _LOOK_S))
             if not data:
                 return
@@ -201,8 +205,10 @@ class Proxy(Closing):
                 changed = bytearray(data)
                 changed[flip - before] ^= 1 << self._rng.randrange(8)
                 data = bytes(changed)
+                self.num_hits += 1
             limit = weather.truncate_after if weather.reset_after is None else weather.reset_after
             if answer and limit is not None and num_passed > limit:
+                self.num_hits += 1
                 await self._write(writer, data[: limit - before])
                 if weather.reset_after is not None:
                     _abort(writer)
@@ -218,6 +224,7 @@ class Proxy(Closing):
             self.num_bytes += len(part)
             data = data[len(part) :]
             if rate:
+                self.num_hits += 1
                 await asyncio.sleep(len(part) / rate)
 
 

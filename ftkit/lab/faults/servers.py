@@ -15,12 +15,12 @@ from pathlib import Path
 
 import tenacity
 
-from ftkit.errors import ConfigError, EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError
+from ftkit.errors import ConfigError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
 from ftkit.etcd.keys import JobKeys
 from ftkit.lab.faults.kinds import OF_THREE, OUTAGE, TABLE
-from ftkit.lab.faults.strikes import Undo
+from ftkit.lab.faults.strikes import NoEffect, Undo
 from ftkit.launcher.guardian import die_with_parent
 
 PASSWORD = "chaos"
@@ -86,27 +86,31 @@ class Servers(EtcdCluster):
     def strike(self, kind: str, chance: float, replica_id: str = "") -> Undo | None:
         """Inject a fault into etcd, such as killing a server or revoking a lease.
 
-        Return a function that repairs the fault, or None if the fault needs no repair.
+        Return a function that repairs the fault, or None if the fault needs no repair. Raise
+        NoEffect if the fault finds nothing to hit, or if etcd does not carry it out.
         """
         if TABLE[kind].lasts == OUTAGE or kind == "etcd-freeze":
             victims = self._victims(kind, chance)
+            if not victims or any(server.process is None for server in victims):
+                raise NoEffect(f"{kind} found no running server to hit")
             for server in victims:
                 HARM.get(kind, EtcdServer.kill)(server)
             return lambda: _revive(victims)
         if kind == "etcd-full":
             self._fill()
             return self._make_room
-        # An earlier fault may have made etcd unavailable. In that case, these faults do nothing.
-        with contextlib.suppress(FtkitError), self.client() as client:
-            if kind == "etcd-compact":
-                client.compact(client.list(self._keys.prefix)[1])
-            elif kind == "etcd-expire-token":
-                self._ctl("user", "passwd", "root", "--interactive=false", text=PASSWORD)
-            elif kind == "revoke-all":
-                for member in client.list(self._keys.members)[0]:
-                    revoke(client, member.key)
-            elif kind == "revoke-lease":
-                revoke(client, self._keys.member_of(replica_id))
+        try:
+            with self.client() as client:
+                if kind == "etcd-compact":
+                    client.compact(client.list(self._keys.prefix)[1])
+                elif kind == "etcd-expire-token":
+                    self._ctl("user", "passwd", "root", "--interactive=false", text=PASSWORD)
+                elif kind == "revoke-all":
+                    revoke(client, *(member.key for member in client.list(self._keys.members)[0]))
+                elif kind == "revoke-lease":
+                    revoke(client, self._keys.member_of(replica_id))
+        except EtcdError as error:  # An earlier fault may have made etcd unavailable.
+            raise NoEffect(f"etcd did not carry out {kind}: {error}") from error
         return None
 
     def _victims(self, kind: str, chance: float) -> list[EtcdServer]:
@@ -129,6 +133,8 @@ class Servers(EtcdCluster):
                 with contextlib.suppress(EtcdUnavailable):
                     client.put(f"{_FILLER}{number}", os.urandom(_PIECE))
                 time.sleep(0.01)
+            self._make_room()
+            raise NoEffect("etcd did not report that its database is full")
 
     @tenacity.retry(
         retry=tenacity.retry_if_exception_type(EtcdError),
@@ -168,15 +174,17 @@ def _revive(servers: Sequence[EtcdServer]) -> None:
         server.wait_ready()
 
 
-def revoke(etcd: Etcd, member: str) -> None:
-    """Revoke the etcd lease of a running replica, as if the lease had expired.
+def revoke(etcd: Etcd, *members: str) -> None:
+    """Revoke the etcd leases of running replicas, as if the leases had expired.
 
-    `member` is the etcd key of the replica's membership record. etcd deletes all keys that are attached to
-    the lease.
+    `members` are the etcd keys of the replicas' membership records. etcd deletes all keys that are attached
+    to a lease. Raise NoEffect if none of the replicas has a lease.
     """
-    record = etcd.get(member)
-    if record is not None and record.lease:
-        etcd.revoke(record.lease)
+    leases = [record.lease for record in map(etcd.get, members) if record is not None and record.lease]
+    if not leases:
+        raise NoEffect(f"there is no lease to revoke at {', '.join(members) or 'any member'}")
+    for lease in leases:
+        etcd.revoke(lease)
 
 
 def impossible(kind: str, *, num: int, auth: bool) -> str:

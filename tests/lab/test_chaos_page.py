@@ -1,0 +1,113 @@
+"""The snippets and the table of docs/chaos.md work on a user's script as the page says."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ftkit.etcd.embedded import EtcdServer
+from ftkit.etcd.keys import JobKeys
+from ftkit.keeper.processes import is_ending, is_suspended
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, SICK, TABLE
+from ftkit.lab.faults.servers import etcdctl_path
+from ftkit.lab.fixtures import LEASES, LaunchedJob
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs/chaos.md").read_text(encoding="utf-8")
+TESTS, REVOKE = re.findall(r"^```python\n(.*?)^```", PAGE, flags=re.S | re.M)
+SHELL = re.findall(r"^```sh\n(.*?)^```", PAGE, flags=re.S | re.M)
+NAMES = ("trainer-0", "trainer-1")
+TRAIN = """
+import time, torch, ftkit
+model = torch.nn.Linear(2, 1)
+with ftkit.Manager() as manager:
+    model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
+    for _ in manager.steps(STEPS):
+        optimizer.zero_grad()
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        time.sleep(0.05)
+print("done")
+"""
+
+
+def whole_job(test: Callable[..., None]) -> Callable[..., None]:
+    marks = pytest.mark
+    return marks.slow(marks.extended(marks.timeout(280)(marks.usefixtures("fork_server", "script")(test))))
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    monkeypatch.chdir(tmp_path)
+    steps = 300 if "finishes" in request.node.name else 10**6
+    Path("train.py").write_text(TRAIN.replace("STEPS", str(steps)), encoding="utf-8")
+
+
+def test_the_table_has_every_kind_with_its_duration() -> None:
+    rows = re.findall(r"^\| (`.*?) \|.*?\|(.*?)\|.*\|$", PAGE.partition("\n## Inject")[0], flags=re.M)
+    durations = {kind: duration for kinds, duration in rows for kind in re.findall(r"`(.*?)`", kinds)}
+    assert set(durations) == {*FROM_OUTSIDE, *ON_REQUEST, *SICK}
+    for kind in FROM_OUTSIDE:
+        lasts = TABLE[kind].lasts
+        assert durations[kind].split()[:1] == ([f"{LEASES[lasts]:g}"] if lasts else [])
+
+
+@whole_job
+@pytest.mark.parametrize(("name", "fixtures"), re.findall(r"^def (\w+)\((.*)\):", TESTS, flags=re.M))
+def test_the_pages_tests_pass(name: str, fixtures: str, request: pytest.FixtureRequest) -> None:
+    found: dict[str, Any] = {}
+    exec(TESTS, found)
+    found[name](*map(request.getfixturevalue, fixtures.split(", ")))
+
+
+@whole_job
+def test_a_member_whose_lease_ends_by_hand_registers_again_without_a_restart(
+    chaos_job: Callable[..., LaunchedJob], chaos_etcd: EtcdServer
+) -> None:
+    if not etcdctl_path().is_file() or shutil.which("pgrep") is None:
+        pytest.skip("the page's commands need etcdctl and pgrep")
+    job = chaos_job("train.py", job="test", lease_ttl=2)
+    job.wait_training(*NAMES)
+    member, key = job.live.look().members[1], JobKeys("test").member_of(NAMES[1])
+    path = f"{etcdctl_path().parent}:{os.environ['PATH']}"
+    env = {**os.environ, "PATH": path, "ETCDCTL_ENDPOINTS": chaos_etcd.url, "PID": str(member.pid)}
+    python = [sys.executable, "-c", REVOKE.replace("2379", str(chaos_etcd.client_port))]
+    for words in (python, *(["sh", "-ec", snippet] for snippet in SHELL)):
+        before = job.wait(lambda roster: roster.training == set(NAMES), "both") and job.live.etcd.get(key)
+        assert before is not None
+        subprocess.run(words, env=env, check=True, timeout=60)
+        job.wait(
+            lambda _, old=before.lease: (now := job.live.etcd.get(key)) is not None and now.lease != old,
+            "a new lease",
+        )
+        job.wait_training(*NAMES)
+        assert job.live.roster.members[1].incarnation == member.incarnation
+    assert "the etcd lease was lost" in job.log.read_text()
+
+
+@whole_job
+def test_each_strike_has_taken_effect_when_it_returns(chaos_job: Callable[..., LaunchedJob]) -> None:
+    job = chaos_job("train.py", lease_ttl=2, injector=True, timeout=5, hang_grace=1)
+    key = JobKeys(job.name).member_of(NAMES[1])
+    for kind in ("expire-lease", "freeze", "lose-machine", "hang-in-loader", "drain"):
+        roster = job.wait(lambda now: now.is_stable and len(now.holding) == 2, "both to hold the state", 120)
+        member, record = roster.members[1], job.live.etcd.get(key)
+        assert record is not None
+        job.strike(kind, NAMES[1])
+        if kind in ("expire-lease", "drain"):
+            now = job.live.etcd.get(key)
+            assert now is None or now.lease != record.lease
+        elif kind == "hang-in-loader":
+            assert not job.live.withdrawn
+            job.wait(lambda _: "injecting fault hang" in job.log.read_text(), "the log", 10)
+        else:
+            assert is_suspended(member.pid) if kind == "freeze" else is_ending(member.pid)
+        if kind != "expire-lease":
+            job.wait(lambda now, old=roster.epoch.id: now.epoch.id > old, "the peer to continue alone")
