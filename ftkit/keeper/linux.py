@@ -8,7 +8,7 @@ import signal
 import sys
 
 _C = ctypes.CDLL(None, use_errno=True)
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 """The system call numbers, which are the same on all architectures. Older C libraries have no wrappers."""
 
 _CLOSE_ON_EXEC = 1
@@ -22,6 +22,11 @@ def open_pidfd(pid: int) -> int:
 def send_signal(pidfd: int, number: signal.Signals) -> None:
     """Send a signal through a pidfd. Raise ProcessLookupError if the process has exited."""
     _call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def copy_descriptor(pidfd: int, descriptor: int) -> int:
+    """Return a descriptor of this process for a file that another process has open."""
+    return _call(_PIDFD_GETFD, pidfd, descriptor, 0)
 
 
 def signal_thread(pid: int, thread_id: int, number: int) -> None:

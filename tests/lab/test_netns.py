@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import subprocess
 import sys
@@ -106,6 +107,43 @@ def test_partitions_may_overlap_and_end_in_any_order(machines: Machines) -> None
             assert [reaches("b"), reaches("c")] == [True, True]
         finally:
             server.kill()
+
+
+FLOOD = """
+import socket, sys
+socket.create_connection((sys.argv[1], 7000), timeout=60).sendall(bytes(200_000))
+"""
+SINK = """
+import socket, sys, time
+server = socket.create_server((sys.argv[1], 7000))
+print("ready", flush=True)
+begun = time.monotonic()
+for one in [server.accept()[0] for _ in range(3)]:
+    while one.recv(1 << 20):
+        pass
+print(time.monotonic() - begun)
+"""
+
+
+@pytest.mark.slow
+def test_several_senders_share_the_link_of_one_receiver() -> None:
+    """With a limit on the senders alone, a heal from three sources would seem three times as fast."""
+    if why_not := missing():
+        pytest.skip(why_not)
+    with Machines(("a", "b", "c", "d"), bytes_per_s=4e5) as machines, contextlib.ExitStack() as stack:
+
+        def start(host: str, program: str) -> subprocess.Popen[bytes]:
+            words = machines.command(host, sys.executable, "-S", "-c", program, machines.address("a"))
+            process = stack.enter_context(subprocess.Popen(words, stdout=subprocess.PIPE))
+            stack.callback(process.kill)
+            return process
+
+        output = start("a", SINK).stdout
+        assert output is not None
+        assert output.readline() == b"ready\n"
+        for host in "bcd":
+            start(host, FLOOD)
+        assert float(output.readline()) >= 3 * 200_000 / 4e5
 
 
 SEND = """

@@ -24,7 +24,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from socket import inet_aton
 from typing import Literal
@@ -78,7 +78,7 @@ class Machines(Closing):
         hosts: The names of the hosts, at most 250.
         networks: The names of the networks. Each host has one interface and one address in each network.
             The methods use the first network unless they are given another one.
-        bytes_per_s: The outgoing bandwidth of each interface.
+        bytes_per_s: The bandwidth of each interface, in each direction.
         delay_s: The one-way latency of a packet.
     """
 
@@ -198,26 +198,42 @@ class Machines(Closing):
             self._ready.set_result(None)
         except (OSError, ConfigError) as error:
             self._ready.set_exception(ConfigError(f"{_DEVICE}: {error}"))
-        free_at = dict.fromkeys(fds.values(), 0.0)
-        """When each interface will have finished sending its queued packets.
+        numbers = itertools.count()
+        events: list[tuple[float, int, Callable[[float, bytes], None], bytes]] = []
+        """A heap of the packets in flight, each with the time and the function of its next stage."""
+        free_at: dict[tuple[str, bytes], float] = {}
+        """When each interface will have finished with its queued packets, in each direction.
 
         A new packet has to wait until then. This is how the bandwidth limit is simulated.
         """
-        on_the_way: list[tuple[float, int, bytes]] = []
-        """A heap of the packets in flight, as (arrival time, sequence number, packet)."""
-        numbers = itertools.count()
+
+        def queue(link: tuple[str, bytes], at: float, packet: bytes) -> float | None:
+            """Return when the packet begins to cross the link, or None if the link's queue is full."""
+            begin = max(free_at.get(link, 0.0), at)
+            if begin - at >= _QUEUE_S:
+                return None
+            free_at[link] = begin + len(packet) / self._bytes_per_s
+            return begin
+
+        def switch(at: float, packet: bytes) -> None:
+            # The switch forwards a packet from its first byte on, so a single flow pays for only one link.
+            if queue(link := ("in", packet[16:20]), at, packet) is not None:
+                heapq.heappush(events, (free_at[link] + self._delay_s, next(numbers), arrive, packet))
+
+        def arrive(_: float, packet: bytes) -> None:
+            self._deliver(packet, fds)
+
+        addresses = {fd: address for address, fd in fds.items()}
         while not self._closed:
-            wait_s = min(0.1, max(0.0, on_the_way[0][0] - time.monotonic())) if on_the_way else 0.1
-            for fd in select.select(free_at, [], [], wait_s)[0]:
+            wait_s = min(0.1, max(0.0, events[0][0] - time.monotonic())) if events else 0.1
+            for fd in select.select(addresses, [], [], wait_s)[0]:
                 for packet in _packets(fd):
-                    now = time.monotonic()
-                    begin = max(free_at[fd], now)
-                    if begin - now < _QUEUE_S:
-                        free_at[fd] = begin + len(packet) / self._bytes_per_s
-                        heapq.heappush(on_the_way, (free_at[fd] + self._delay_s, next(numbers), packet))
-            while on_the_way and on_the_way[0][0] <= time.monotonic():
-                self._deliver(heapq.heappop(on_the_way)[2], fds)
-        for fd in free_at:
+                    if (begin := queue(("out", addresses[fd]), time.monotonic(), packet)) is not None:
+                        heapq.heappush(events, (begin, next(numbers), switch, packet))
+            while events and events[0][0] <= time.monotonic():
+                at, _, stage, packet = heapq.heappop(events)
+                stage(at, packet)
+        for fd in addresses:
             os.close(fd)
 
     def _deliver(self, packet: bytes, fds: dict[bytes, int]) -> None:

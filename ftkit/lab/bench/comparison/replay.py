@@ -27,14 +27,15 @@ from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, Life, Recording,
 from ftkit.lab.bench.comparison.trace import NOTICE_S, START_S, Node, Period
 from ftkit.lab.bench.comparison.trace_systems import TraceSystem
 from ftkit.lab.bench.figures import Progress, Row
+from ftkit.lab.faults.silence import drop_packets
 from ftkit.lab.processes import children_of
 
 
 class Replay:
     """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead.
 
-    `failure` says how a node is lost. With "silence" it is suspended, so its sockets stay open. Otherwise it
-    is killed, which closes them. With "notice" it gets SIGTERM some time before that.
+    `failure` says how a node is lost. With "silence" it is suspended and drops all packets. Otherwise it
+    is killed, which closes its sockets. With "notice" it gets SIGTERM some time before that.
     """
 
     def __init__(self, job: Job, system: TraceSystem, workload: Row, failure: str) -> None:
@@ -90,6 +91,8 @@ class Replay:
             self._recording.lives[node.number].ended_at = self._changed_at
         if self._failure == "silence":
             self._silent += family
+            for pid in family:
+                drop_packets(pid)
         else:
             _signal(family, signal.SIGKILL)
         self._start(period.nodes.difference(self._pids))
