@@ -96,7 +96,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="process",
         help="kill the training process, all processes of its host, or each in turn (default process); "
         "--trace kills hosts without and with notices; `kill` omits the notices, and `silence` suspends the "
-        "hosts, so that their sockets stay open",
+        "hosts and drops their packets",
     )
     goodput.add_argument(
         "--systems",
