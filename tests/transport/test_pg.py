@@ -271,7 +271,7 @@ def test_a_group_that_breaks_half_way_is_finished_over_http(
     """The received data is compared with the checksums: a corrupt chunk is replaced and the rest is kept."""
     here, seen = job(2, timeout_s=0.5), list[Progress]()
     here.groups[0].flip = True
-    here.groups[1].recv_left = 5
+    here.groups[1].recv_left = 6  # Three messages, with three whole chunks, arrive before the failure.
     here.publish(state())
     got = here.members[1].fetch(here.sources, "v", into, deadline_s=20, progress=seen.append)
     assert_same(got, state())
