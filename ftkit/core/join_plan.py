@@ -40,7 +40,7 @@ class Conditions(NamedTuple):
     warm_up_s: float
     """How much longer a process's first step takes, for example to compile or to start its loader."""
     transfer_s: float
-    """The time in which the whole state crosses the link."""
+    """The time in which the state crosses the link, without the frozen weights that the joiner has."""
     trained_s: float
     """The part of that time for the tensors that each step changes."""
     is_spare: bool = False
@@ -51,12 +51,14 @@ class Conditions(NamedTuple):
     """Whether a member has compiled. Its host's cache may have made that much faster than on a new host."""
     follows_hang: bool = False
     """Whether a replica was lately killed as hung. It may only have had a slow first step."""
+    compare_s: float = 0.0
+    """The time in which a heal computes the checksums of the frozen weights that are in place."""
 
 
 def loss_s(stages: Stages, found: Conditions) -> float:
     """Estimate the seconds by which a join with these stages sets the whole job back."""
     stretch = max(1.0, found.step_s / found.work_s) if found.work_s else 1.0
-    pause_s = found.trained_s if stages.copy_ahead else found.transfer_s
+    pause_s = found.compare_s + (found.trained_s if stages.copy_ahead else found.transfer_s)
     absent_s = 0.0
     if stages.copy_ahead and not found.is_spare:  # The copy begins at the next step boundary.
         absent_s += found.step_s / 2 + found.transfer_s * stretch

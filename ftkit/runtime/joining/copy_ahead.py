@@ -18,6 +18,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import compress
 from typing import NamedTuple
 
 import msgspec
@@ -30,6 +31,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, PACE, PROBE, Answer, Pace
+from ftkit.runtime.joining.frozen import checksum_s, frozen_weights, sample_hashes
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.quorum.transfer_report import TransferReport
@@ -183,32 +185,36 @@ class CopyAhead(Feature):
 
     def _measure(self, live: LiveState, source: msg.Source, trained_bytes: int) -> Conditions | None:
         """Return the highest measurements of all ranks, or None if the source has not answered a rank."""
-        pace, s_per_byte = Pace(), 0.0
+        pace, s_per_byte, missing_bytes, frozen = Pace(), 0.0, 0, frozen_weights(self._state)
         try:
             if self._healer.downloads:  # These ranks share the link now as they would in a transfer.
                 pace = msgspec.msgpack.decode(live.transport.ask(source.address, PACE), type=Pace)
+                present = compress(frozen, map(set(pace.frozen).__contains__, sample_hashes(frozen)))
+                missing_bytes = max(trained_bytes, live.nbytes - sum(one.nbytes for one in present))
                 began = time.monotonic()
-                nbytes = len(live.transport.ask(source.address, PROBE))
+                nbytes = len(live.transport.ask(source.address, f"{PROBE}{missing_bytes}"))
                 s_per_byte = (time.monotonic() - began) / max(nbytes, 1)
             failed = False
         except (TransportError, msgspec.MsgspecError):
             failed = True
         # The host counts much of a GPU's computation as waiting.
         work_s = pace.work_s if self._state.gpu() is None else pace.step_s
-        times = (pace.step_s, work_s, pace.warm_up_s, live.nbytes * s_per_byte, trained_bytes * s_per_byte)
+        transfers = (missing_bytes * s_per_byte, trained_bytes * s_per_byte)
+        times = (pace.step_s, work_s, pace.warm_up_s, *transfers, checksum_s(frozen))
         has_hung = self._mailbox.sources is not None and self._mailbox.sources.follows_hang
         any_failed, num_members, compiles, follows_hang, *micros = self._agree(
             [failed, pace.num_members, pace.compiles, has_hung, *(int(s * 1e6) for s in times)]
         )
         if any_failed:
             return None
-        step_s, work_s, warm_up_s, transfer_s, trained_s = (number / 1e6 for number in micros)
+        step_s, work_s, warm_up_s, transfer_s, trained_s, compare_s = (number / 1e6 for number in micros)
         return Conditions(
             *(num_members, step_s, work_s, warm_up_s, transfer_s, trained_s),
             is_spare=0 < self._settings.max_replicas <= num_members,
             timeout_s=self._settings.timeout,
             compiles=bool(compiles),
             follows_hang=bool(follows_hang),
+            compare_s=compare_s,
         )
 
     def _choose_stages(self, found: Conditions | None, may_rehearse: bool) -> Stages:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import statistics
 import threading
 import time
@@ -21,6 +22,7 @@ import msgspec
 from ftkit.core.model import FRESH, Version
 from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.joining.frozen import frozen_weights, sample_hashes
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.live import LiveState, Outline
@@ -34,9 +36,12 @@ NEXT, AGAIN = "next", "again"
 The number of a step asks for that step's outline.
 """
 PACE, PROBE = "pace", "probe"
-"""The questions for the members' `Pace`, and for zeros that measure the link. Both are answered at once."""
+"""The questions for the members' `Pace`, and for zeros that measure the link. Both are answered at once.
+
+`PROBE` is followed by the number of bytes that the joiner lacks.
+"""
 PROBE_FRACTION, MIN_PROBE, MAX_PROBE = 1 / 32, 1 << 18, 16 << 20
-"""The size of the probe as a fraction of the state, and its limits in bytes."""
+"""The size of the probe as a fraction of that number, and its limits in bytes."""
 FIRST_STEPS = 3
 """The slowest of this many steps counts as the first, because a script may train several models in turn."""
 LATER = b"later"
@@ -56,6 +61,8 @@ class Pace(NamedTuple):
     work_s: float = 0.0
     warm_up_s: float = 0.0
     compiles: bool = False
+    frozen: tuple[int, ...] = ()
+    """The `sample_hashes` of the frozen weights, as they were after this rank's first step."""
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -88,6 +95,7 @@ class CopySource(Feature):
         self._work_s: deque[float] = deque(maxlen=9)
         """The time for loading data and computing in each of the latest steps."""
         self._first_work_s = 0.0
+        self._frozen: tuple[int, ...] = ()
         live.transport.answer = self._answer_to
 
     def may_serve(self) -> bool:
@@ -103,14 +111,14 @@ class CopySource(Feature):
         step_s = self._step_s()
         work_s = min(step_s, statistics.median_low(self._work_s.copy() or [0.0]))
         warm_up_s = max(0.0, self._first_work_s - work_s)
-        return Pace(len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled)
+        return Pace(len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled, self._frozen)
 
     def _answer_to(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""
         if question == PACE:
             return msgspec.msgpack.encode(self._pace()) if self.may_serve() else b""
-        if question == PROBE:
-            return bytes(min(max(int(self._live.nbytes * PROBE_FRACTION), MIN_PROBE), MAX_PROBE))
+        if probe := re.fullmatch(PROBE + "([0-9]{1,18})", question):
+            return bytes(min(max(int(int(probe[1]) * PROBE_FRACTION), MIN_PROBE), MAX_PROBE))
         now = time.monotonic()
         left_s = self._boundary_at + LATE_S + LATE_STEPS * self._step_s() - now
 
@@ -141,10 +149,12 @@ class CopySource(Feature):
         self._is_due |= bool(reduced.group[0])
 
     def on_commit(self) -> None:
-        """Measure the usual duration of a step."""
+        """Measure the usual duration of a step, and sample the frozen weights after the first one."""
         before, self._committed_at = self._committed_at, time.monotonic()
         if before > -math.inf:
             self._steps_s.append(self._committed_at - before)
+        else:
+            self._frozen = tuple(sample_hashes(frozen_weights(self._state)))
 
     def before_step(self) -> None:
         """Answer the joiners that wait, or free an outline that none of them needs any more."""
