@@ -30,6 +30,8 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
     """
     group: int = 0
     """The index of this rank's group in `groups`."""
+    number: int = 0
+    """The index of this plane among the planes of the quorum."""
 
     @property
     def represents(self) -> bool:
@@ -59,7 +61,7 @@ def plane_of(
     if copies > 1:
         return Plane(name="copies", rank=own * copies + group_rank, size=len(ids) * copies)
     if len({records[name].sharding for name in ids}) == 1:
-        return Plane(name=str(group_rank), rank=own, size=len(ids))
+        return Plane(name=str(group_rank), rank=own, size=len(ids), number=group_rank)
     ends = list(accumulate(len(records[name].transports) for name in ids))
     groups = tuple(map(range, [0, *ends], ends))
     return Plane(name="all", rank=groups[own][group_rank], size=ends[-1], groups=groups, group=own)

@@ -95,12 +95,14 @@ class Notice(Feature):
         schedule = None if self._checkpoints is None else self._checkpoints.schedule
         quorums = self._step.quorums
         num_members = len(quorums.members())
+        # gloo connects too fast to justify an earlier exit.
+        is_slow = quorums.connections.prepares and not quorums.connections.data.takes_host_tensors
         times = Times(
             step_s=step_s,
             save_s=schedule.alone_s if schedule else 0.0,
             idle_s=now - self._stepped_at,
             tried_s=max(0.0, now - self._saves_since) * num_members,
-            handover_s=PREPARE_S if quorums.connections.prepares and num_members > 1 else 0.0,
+            handover_s=PREPARE_S if is_slow and num_members > 1 else 0.0,
         )
         is_last = schedule is not None and (num_members == 1 or schedule.all_have_notice)
         told = read_deadline(self._pipe)  # A later signal to the launcher may bring the deadline forward.

@@ -12,7 +12,7 @@ FSDP2 does. A replica group with several ranks therefore postpones the creation 
 communicator. It then blocks the script and waits for the GPU to be idle (invariant H8).
 
 If every replica group has one rank, the script has no communicators of its own. When a replica joins or
-leaves, the next communicator is then created in the background while training continues.
+leaves, the next communicator is then created in the background while training continues. So is a gloo group.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _FORMS_S = 1.0
 """How many seconds `abort` waits for a process group whose rendezvous is still running."""
 
 _PREPARATIONS = 2
-"""How many attempts in a row may fail to create the next NCCL group in the background.
+"""How many attempts in a row may fail to create the next process group in the background.
 
 After that, training pauses while the group is created. An attempt fails, for example, if the GPU lacks the
 memory for two communicators.
@@ -107,7 +107,7 @@ class Connections:
         They are opened in the background while training continues. They will carry the commit votes.
         """
         self._prepared: dict[int, Attempt] = {}
-        """The attempts to create the NCCL groups of upcoming quorums in the background, by quorum id."""
+        """The attempts to create the process groups of upcoming quorums in the background, by quorum id."""
         self._failed_preparations = 0
         self._newest_met = 0
         """The id of the newest quorum to whose members this rank has connected in advance."""
@@ -231,24 +231,27 @@ class Connections:
         elif self._newest_met < quorum.id:
             raise GroupError("the members of the quorum did not all connect")
         self.drop_ahead("another quorum was entered", keep=quorum.id)
-        self._note_shards(self._place(quorum, records)[0])
+        self._note_shards(self._place(quorum, records, "votes")[0])
         self._check()
 
-    def _place(self, quorum: Quorum, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
-        """Return what this rank needs for the rendezvous of `quorum`.
+    def _place(self, quorum: Quorum, records: Mapping[str, Record], purpose: str) -> tuple[Plane, str, str]:
+        """Return what this rank needs for a rendezvous of `quorum`, whose `purpose` is "votes" or "data".
 
         The result has three items: the set of ranks that this rank connects to across the replica groups, the
         address of the store, and the key prefix in the store.
         """
         plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank, self.copies)
-        store = records[quorum.members[0].replica_id].rendezvous
-        return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
+        # A store serves every member of a rendezvous, so each rendezvous uses another member's store. The
+        # first member comes last, because it also proposes the quorum and collects the votes.
+        turn = 1 + 2 * plane.number + (purpose == "data")
+        store = records[quorum.members[turn % len(quorum.members)].replica_id].rendezvous
+        return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}/{purpose}"
 
     def _configure(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        plane, store, name = self._place(quorum, records)
+        plane, store, name = self._place(quorum, records, "votes")
         payload = msgspec.msgpack.encode(self._boxes()) if plane.groups else None
         limit = self._settings.rendezvous_timeout
-        votes.configure(store, f"{name}/votes", plane.rank, plane.size, timeout_s=limit, payload=payload)
+        votes.configure(store, name, plane.rank, plane.size, timeout_s=limit, payload=payload)
 
     def _note_shards(self, plane: Plane) -> None:
         """Read which slices each rank holds, if the replica groups shard the model differently."""
@@ -282,7 +285,7 @@ class Connections:
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Connect to the members of the next quorum while the current quorum is still training.
 
-        Raises GroupError if a member is missing, or if the NCCL group could not be prepared.
+        Raises GroupError if a member is missing, or if the process group could not be prepared.
         """
         votes = self._box()
         with self._lock:
@@ -293,17 +296,16 @@ class Connections:
 
     @property
     def prepares(self) -> bool:
-        """Whether this rank can create the next NCCL group while it trains with the current one."""
-        is_nccl = not self.data.takes_host_tensors
-        return is_nccl and not self.shares_device and self._failed_preparations < _PREPARATIONS
+        """Whether this rank can create the next process group while it trains with the current one."""
+        return not self.shares_device and self._failed_preparations < _PREPARATIONS
 
     def _prepare(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Create the NCCL group for the next quorum while training continues.
+        """Create the process group for the next quorum while training continues.
 
         The replicas first meet in a barrier. The group is created only if all of them can create it early.
         """
         (is_refused,) = votes.highest([not self.prepares])
-        plane, store, name = self._place(quorum, records)
+        plane, store, name = self._place(quorum, records, "data")
         if is_refused or plane.size == 1:  # a single member never waits for its process group
             return
         self._wait_formed()
@@ -311,7 +313,7 @@ class Connections:
         with self._lock:  # an abort either happens before this block or discards the attempt
             if not votes.configured:
                 raise Aborted(f"quorum {quorum.id} was aborted")
-            attempt = self.data.prepare(store, f"{name}/data", plane.rank, plane.size, timeout_s=limit)
+            attempt = self.data.prepare(store, name, plane.rank, plane.size, timeout_s=limit)
             self._prepared[quorum.id] = attempt
         try:
             attempt.result()
@@ -320,7 +322,7 @@ class Connections:
             if not isinstance(error, Aborted):
                 self._failed_preparations += 1
                 logger.warning(
-                    "could not create the NCCL group for the next quorum (id %d) in the background: %s",
+                    "could not create the process group for the next quorum (id %d) in the background: %s",
                     quorum.id,
                     why,
                 )
@@ -331,7 +333,7 @@ class Connections:
             raise GroupError(why) from error
 
     def _discard(self, quorum_id: int, why: str) -> None:
-        """Abort and free the NCCL group that was prepared for a quorum, if there is one."""
+        """Abort and free the process group that was prepared for a quorum, if there is one."""
         with self._lock:
             attempt = self._prepared.pop(quorum_id, None)
         if attempt is not None:
@@ -363,7 +365,7 @@ class Connections:
         self._discard(quorum_id, why)
 
     def drop_ahead(self, why: str, *, keep: int = 0) -> None:
-        """Close all connections that were opened in advance. Keep only the NCCL group of quorum `keep`."""
+        """Close all connections that were opened in advance. Keep the process group of quorum `keep`."""
         with self._lock:
             dropped, self._ahead = self._ahead, {}
         for votes in dropped.values():
@@ -392,14 +394,14 @@ class Connections:
         If `meet_ahead` has already created the group, switch to it immediately. If the script may be using
         NCCL on the same GPU (`shares_device`), postpone the creation until `formed` is called.
         """
-        plane, store, name = self._place(quorum, records)
+        plane, store, name = self._place(quorum, records, "data")
         limit = self._settings.rendezvous_timeout
         if self.shares_device:  # the peers arrive at the end of their backward pass, as for an all-reduce
             limit += self._settings.collective_timeout
 
         def work() -> None:
             try:
-                self.data.configure(store, f"{name}/data", plane.rank, plane.size, timeout_s=limit)
+                self.data.configure(store, name, plane.rank, plane.size, timeout_s=limit)
             except Exception as error:  # re-raised by the first all-reduce
                 self._form_error = error
 
@@ -417,7 +419,7 @@ class Connections:
                 self.data.abort("another quorum was entered")
 
     def _adopt(self, quorum_id: int) -> bool:
-        """Switch to the NCCL group that was prepared for a quorum. Return False if there is none."""
+        """Switch to the process group that was prepared for a quorum. Return False if there is none."""
         attempt = self._prepared.get(quorum_id)
         if attempt is None:
             return False

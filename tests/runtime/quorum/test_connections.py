@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -98,9 +102,34 @@ def test_a_group_is_prepared_only_if_all_members_can_prepare_it(pair: Pair) -> N
     """A member that prepares would otherwise wait in vain for a member that cannot."""
     assert pair.change() == [None, None]
     assert [group.num_prepared for group in pair.groups] == [1, 1]
-    pair.groups[1].takes_host_tensors = True
+    pair.members[1]._settings = replace(pair.members[1]._settings, group_world_size=2)
     assert pair.change() == [None, None]
     assert [group.num_prepared for group in pair.groups] == [1, 1]
+
+
+def test_a_gloo_group_is_prepared_too(pair: Pair) -> None:
+    """Its mesh takes longer to connect with each member, which a short step cannot hide."""
+    for group in pair.groups:
+        group.takes_host_tensors = True
+    assert pair.change() == [None, None]
+    assert [group.num_prepared for group in pair.groups] == [1, 1]
+
+
+@pytest.mark.parametrize("num_members", [1, 3, 17, 64])
+def test_the_members_take_turns_as_the_hosts_of_the_rendezvous(num_members: int) -> None:
+    """One thread of the first member would otherwise serve two connections for every rank of the job."""
+    names, num_ranks = [f"m{number:02}" for number in range(num_members)], 8
+    quorum = Quorum(id=1, members=tuple(QuorumMember(name, "1", FRESH) for name in names))
+    records = {name: Record(replica_id=name, incarnation="1", rendezvous=name) for name in names}
+    places = set()
+    for name, rank in product({names[0], names[-1]}, range(num_ranks)):
+        settings = replace(Settings.resolve({}, replica_id=name), group_world_size=num_ranks, group_rank=rank)
+        with closing(Connections(settings, ProcessGroupGloo())) as connections:
+            places |= {connections._place(quorum, records, purpose)[1:] for purpose in ("votes", "data")}
+    assert len(places) == 2 * num_ranks, "the members agree on each store"
+    load = Counter(store for store, _ in places)
+    assert max(load.values()) == math.ceil(2 * num_ranks / num_members)
+    assert load[names[0]] == 2 * num_ranks // num_members
 
 
 def test_members_that_cannot_hold_two_groups_change_the_quorum_without_preparing(pair: Pair) -> None:
