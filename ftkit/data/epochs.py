@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import islice
@@ -92,7 +92,7 @@ class Epochs(Feature):
         A saved position in the epoch is valid only for these values. A replica that resumes mid-epoch
         therefore compares them with the values of its own loader.
         """
-        self._agreed_world_size = 0
+        self._agreed_world_size = self._agreed_loop = 0
         self._resumed_at: Place | None = None
         self.promised: int | None = None
         """The number of batches that the open epoch's loader declares. For a stream, it may be wrong."""
@@ -209,15 +209,22 @@ class Epochs(Feature):
     def _planned_size(self) -> int:
         return self._manager.planned_replicas() * self._dealer.num_ranks
 
+    def opening_ballot(self) -> Sequence[int]:
+        """Return the world size for the samplers, and the number of the script's loop."""
+        return self._world_size(), self._ledger.place.loop
+
+    def read_opening(self, reduced: Sequence[int]) -> None:
+        """Adopt the highest values of the quorum's members."""
+        self._agreed_world_size, self._agreed_loop = reduced
+
     def on_quorum(self) -> None:
-        """Agree with a new quorum on the world size and the place, and check that own streams differ."""
+        """Move to the loop of the quorum's members, and check that own streams differ."""
         highest = self._runtime.highest
-        self._agreed_world_size = highest(self._world_size())
         if not self.source.is_shared and len(self._runtime.step_members()) > 1:
             check_split_by_node(inner_loader(self.loader), highest, is_start=not self._manager.current_step())
         # A script that leaves its loop after some batches counts them from where this replica joined.
-        if (loop := highest(self._ledger.place.loop)) > self._ledger.place.loop:
-            self.restart(loop)
+        if self._agreed_loop > self._ledger.place.loop:
+            self.restart(self._agreed_loop)
         self._dealer.skip_disputed()
 
     def describe_left(self, planned: int) -> str:

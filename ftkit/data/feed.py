@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
@@ -62,9 +62,16 @@ class Feed(Feature):
                 "skipping %d of the %s of %s", number, self._unit, self.describe_batches_of(replicas)
             )
 
+    def opening_ballot(self) -> Sequence[int]:
+        """Return whether this replica skips positions. A new quorum follows every failed step."""
+        return [bool(self.ledger.proposed)]
+
+    def read_opening(self, reduced: Sequence[int]) -> None:
+        """Tell the peers which positions this replica skips, if any replica skips some."""
+        self.ledger.agree(self._all_proposals() if reduced[0] else ())
+
     def on_quorum(self) -> None:
-        """Tell the peers which positions this replica skips. A new quorum follows every failed step."""
-        self.ledger.agree(self._all_proposals())
+        """Note whether the job's first step has begun."""
         self.compares_replicas = len(self._runtime.step_members()) > 1 and not self._runtime.current_step()
 
     def _all_proposals(self) -> Iterator[Entry]:

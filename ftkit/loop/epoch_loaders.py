@@ -82,11 +82,10 @@ class EpochLoaders:
 
         All replicas draw from the same loaders in a step, so they run these collectives at the same point.
         """
-        for feature in features:
-            if feature not in self._attached:
-                self._attached.append(feature)
-                self._step.quorums.features.add(feature)
-                feature.on_quorum()
+        if new := [feature for feature in features if feature not in self._attached]:
+            self._attached += new
+            self._step.quorums.features.add(*new)
+            self._step.introduce(new)
 
     def detach_outdated(self) -> None:
         """Remove the features of an earlier epoch or quorum, which a joiner lacks. A step is beginning."""

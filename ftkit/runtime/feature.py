@@ -7,8 +7,9 @@ of their creation. CONTRIBUTING.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -62,6 +63,13 @@ class Feature:
 
     def on_begin(self) -> None:
         """Prepare a step that has just begun, before any loader draws its batches."""
+
+    def opening_ballot(self) -> Sequence[int]:
+        """Return integers that new members all-reduce with MAX, in one vote for all features."""
+        return ()
+
+    def read_opening(self, reduced: Sequence[int]) -> None:
+        """Read the all-reduced result of `opening_ballot`, or zeros if the step has failed."""
 
     def on_quorum(self) -> None:
         """React to a new set of members, whose first step has just begun. Collectives are allowed."""
@@ -131,6 +139,13 @@ class Feature:
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Read the all-reduced result of `greeting`. The members have not healed yet."""
 
+    def heal_ballot(self) -> Sequence[int]:
+        """Return integers that all members all-reduce with MAX in the vote that ends a heal."""
+        return ()
+
+    def read_heal_ballot(self, reduced: Sequence[int]) -> None:
+        """Read the all-reduced result of `heal_ballot`."""
+
     def is_owed(self) -> bool:
         """Whether `prepare` must run before any other collective."""
         return False
@@ -176,6 +191,20 @@ class Feature:
 
 Event = Callable[[Feature], None]
 """A method of `Feature` without arguments, such as `Feature.on_commit`."""
+
+
+class SharedVote:
+    """The integers of several features, which travel in one all-reduce."""
+
+    def __init__(self, features: Iterable[Feature], hook: Callable[[Feature], Sequence[int]]) -> None:
+        """Call each feature's version of `hook`, such as `Feature.opening_ballot`."""
+        self._parts = [(feature, getattr(feature, hook.__name__)()) for feature in features]
+        self.numbers: list[int] = [number for _, part in self._parts for number in part]
+
+    def split(self, reduced: Sequence[int]) -> list[tuple[Feature, list[int]]]:
+        """Return each feature with its part of the all-reduced `numbers`."""
+        rest = iter(reduced)
+        return [(feature, list(islice(rest, len(part)))) for feature, part in self._parts]
 
 
 class Features:

@@ -42,6 +42,10 @@ def only_the_first_sizes_are_compared(patch):
     patch.setattr(Predictor, "add", lambda self, *given: self._last or add(self, *given))
 
 
+def each_member_keeps_its_own_predictions(patch):
+    patch.setattr(Predictor, "met", lambda self, reduced: self.adopt(self._encode()))
+
+
 def a_finite_norm_is_never_suspect(patch):
     patch.setattr(triage, "FACTOR", 1e30)
 
@@ -77,6 +81,7 @@ def every_overflow_is_suspect(patch):
         (nobody_is_dismissed, "other rate", "I18"),
         (a_joiner_counts_as_much_as_a_member, "other rate", "I18"),
         (only_the_first_sizes_are_compared, "other size", "I19"),
+        (each_member_keeps_its_own_predictions, "other size", "I19"),
         (a_finite_norm_is_never_suspect, "huge", "I20"),
         (the_peers_norms_are_ignored, "spike", "I20"),
         (a_member_is_blamed_for_its_batch, "poison", "I20"),

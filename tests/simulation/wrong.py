@@ -68,15 +68,22 @@ class WrongProcess(Process):
 
     def _greet(self) -> None:
         self._met = True
-        numbers = [*self.triage.greeting(), *self.rank.plead(), *self.rank.greeting()]
+        numbers = [
+            *self._predictor.greeting(),
+            *self.triage.greeting(),
+            *self.rank.plead(),
+            *self.rank.greeting(),
+        ]
         self._collect("greet", None if self.rank.joins else COLLECTIVE_S, numbers)
 
     def _greeted(self, greetings: list[int]) -> None:
+        self._predictor.met(greetings[:4])
+        greetings = greetings[4:]
         self._reduced = greetings[: 5 + len(self._members())]
         super()._greeted(greetings[len(self._reduced) :])
 
     def _after_meeting(self) -> None:
-        rank, self._predictor = self.rank, Predictor()
+        rank = self.rank
         rank.settle_dispute(self._reduced[3:])
         action, names, _ = self.triage.met(self._reduced[:3], rank.plan.sources)
         if names:
@@ -103,8 +110,9 @@ class WrongProcess(Process):
         return 2 if self._has("other size") and self.rank.version.step % 5 == 0 else 1
 
     def _reduce(self) -> None:
-        if self.rank.has_joiner:
-            self._predictor.add(0, self._size())
+        self._predictor.add(0, self._size())
+        if not self.rank.has_joiner:
+            self._predictor.confirm()
         if own := self._predictor.unconfirmed:
             self._collect(("sizes", self.rank.version.step), COLLECTIVE_S / 10, [own, -own])
         else:
@@ -117,6 +125,8 @@ class WrongProcess(Process):
         super()._reduce()
 
     def on_result(self, group: Group, kind: str | tuple[str, int], result: list[int]) -> None:
+        if kind == self._doing == "healed" and group is self.group and result[1:]:
+            self._predictor.adopt(result[1:])
         if kind[0] != "sizes":
             super().on_result(group, kind, result)
         elif group is not self.group or self._doing != "sizes":
@@ -150,6 +160,8 @@ class WrongProcess(Process):
         if kind[0] == "vote":
             rate = int(self._has("other rate"))
             ballot = [*ballot[:-2], rate, -rate, *(self._norm() * (n == self.name) for n in self._members())]
+        if kind == "healed":
+            ballot = [0, *self._predictor.heal_ballot]
         super()._collect(kind, deadline, ballot)
 
     def _count(self, reduced: list[int] | None) -> list[int]:
@@ -159,7 +171,10 @@ class WrongProcess(Process):
 
     def _conclude(self, outcome: list[int]) -> None:
         no, newest, oldest, differ, *norms = outcome
-        super()._conclude([no or not self._approves(norms), newest, oldest, differ])
+        is_refused = no or not self._approves(norms)
+        if not is_refused:
+            self._predictor.commit()
+        super()._conclude([is_refused, newest, oldest, differ])
 
     def _approves(self, norms: list[int]) -> bool:
         assert self.rank.phase is Phase.VOTING

@@ -130,7 +130,7 @@ class StepDriver:
                 self.join()
             self._timer.close_gap()
         if self._step.start():
-            self._features.call(Feature.on_quorum)
+            self._step.introduce(list(self._features))
         if self._step.drops.count or self._step.rank.error:
             self._limit_drops(self._step.quorums.settings.max_retries, at_end=False)
         return self.current_step()

@@ -7,11 +7,14 @@ another branch. `core/sequence.py` decides when the members compare their all-re
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from zlib import crc32
 
+from ftkit.core.model import Quorum, Record
 from ftkit.core.sequence import Predictor
 from ftkit.errors import USE_THE_STEP, GroupError
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.step.collectives import Collective
 
@@ -28,30 +31,48 @@ def _signature(*properties: object) -> int:
     return crc32(repr(properties).encode())
 
 
-class SizeCheck:
+class SizeCheck(Feature):
     """Holds back the all-reduces that the members have not agreed on."""
+
+    in_local_training = False
 
     def __init__(self, quorums: Quorums) -> None:
         self._quorums = quorums
         self._predictor = Predictor()
-        self._votes: object = None
-        """The connection of the quorum to which the predictions apply."""
+
+    def greeting(self) -> Sequence[int]:
+        """Return a hash of this rank's predictions."""
+        return self._predictor.greeting()
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Keep the predictions if all members have them."""
+        self._predictor.met(reduced)
+
+    def heal_ballot(self) -> Sequence[int]:
+        """Return the predictions that a joiner lacks."""
+        return self._predictor.heal_ballot
+
+    def read_heal_ballot(self, reduced: Sequence[int]) -> None:
+        """Adopt the predictions of the members."""
+        if reduced:
+            self._predictor.adopt(reduced)
+
+    def on_commit(self) -> None:
+        """Record the place from which a new quorum would continue."""
+        self._predictor.commit()
 
     def admits(self, call: Collective) -> bool:
         """Return whether `call` and all earlier all-reduces may start. Raise GroupError if they never may.
 
         A bucket waits for the last bucket of its pass, so that a backward pass does not block (H1).
         """
-        if self._quorums.connections.votes.size == 1:
-            return True
-        if self._votes is not self._quorums.connections.votes:
-            self._votes = self._quorums.connections.votes
-            self._predictor = Predictor()
         # The parts have different sizes if the groups shard differently.
         size = tuple(number for number, _ in call.parts) if call.parts else call.tensor.numel()
         signature = _signature(size, call.tensor.dtype, call.codec, call.held, call.last)
         self._predictor.add(call.index, signature)
-        if self._predictor.unconfirmed and (call.last or not call.held):
+        if not self._quorums.rank.has_joiner or self._quorums.connections.votes.size == 1:
+            self._predictor.confirm()  # It only learns, for a later join.
+        elif self._predictor.unconfirmed and (call.last or not call.held):
             self._compare(call)
         return not self._predictor.unconfirmed
 

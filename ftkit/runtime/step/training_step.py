@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -25,7 +25,7 @@ from ftkit.core.vote import RankVerdict
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Feature, SharedVote
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
 from ftkit.runtime.state.digest import WRAP
@@ -105,6 +105,7 @@ class TrainingStep:
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._previous_weight: float | None = None
         self._size_check = SizeCheck(quorums)
+        quorums.features.add(self._size_check)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         quorums.waits.sources += [self._salvager.waiting_since, self.collectives.waiting_since]
@@ -284,6 +285,15 @@ class TrainingStep:
             self._salvager.wake()
         return begun_in != before
 
+    def introduce(self, features: Sequence[Feature]) -> None:
+        """Let features agree with the quorum's members, at the start of their first step together."""
+        vote = SharedVote(features, Feature.opening_ballot)
+        reduced = self.ask(lambda votes: votes.highest(vote.numbers)) if vote.numbers else None
+        for feature, part in vote.split(reduced or [0] * len(vote.numbers)):
+            feature.read_opening(part)
+        for feature in features:
+            feature.on_quorum()
+
     def arrange(self, takers: tuple[str, ...], *, is_muted: bool) -> None:
         """Set the order of `takers`, and whether this replica adds zeros to the step's averages."""
         self.takers = takers
@@ -377,7 +387,7 @@ class TrainingStep:
 
     def _admits(self, call: Collective) -> bool:
         try:
-            return self.in_background or not self.rank.has_joiner or self._size_check.admits(call)
+            return self.in_background or self._size_check.admits(call)
         except Clash:
             self._bound = True  # Another quorum could not salvage this step.
             raise
