@@ -49,6 +49,10 @@ class HangMonitor:
         self._complaint = 0
         self.has_copies = False
         """Whether the ranks hold copies of the model. A rank may then be waiting for another one."""
+        self.trains_locally = False
+        """Whether the group runs LocalSGD or DiLoCo. It then reports by itself that it has missed a round."""
+        self._silent_s: dict[int, float] = {}
+        self._num_reports = 0
         self._has_warned = False
         """Whether the log says that the group is spared in its current hang."""
 
@@ -63,7 +67,7 @@ class HangMonitor:
         Return the verdict, or None if nothing changes. The caller kills a group that stays hung. `passed_s`
         is the number of seconds since the last check.
         """
-        self._ranks = ranks
+        before, self._ranks = self._ranks, ranks
         if not ranks:
             return None
         detector, name = self._detector, self._settings.replica_id
@@ -71,6 +75,8 @@ class HangMonitor:
         # been waiting too. The ranks here have then only waited for that rank.
         complaint = self._member.complaint(has_copies=self.has_copies)
         confirmed, self._complaint = min(complaint, self._complaint), complaint
+        if self.trains_locally:
+            confirmed = self._missed_round(before, passed_s) or confirmed
         was_awaited, is_last_holder = detector.is_awaited, self._member.is_last_holder()
         verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)
         awaited_s = detector.section_left_s(passed_s, is_missed=self._member.is_missed())
@@ -93,6 +99,19 @@ class HangMonitor:
                 name,
             )
         return verdict
+
+    def _missed_round(self, before: Mapping[int, RankProgress], passed_s: float) -> int:
+        """Return a new number for the detector's complaint if the group is overdue at a round, or else 0.
+
+        A rank whose GIL is held cannot see that its peers wait, so its silence counts instead.
+        """
+        silent = [rank for rank, p in self._ranks.items() if rank in before and before[rank].mark == p.mark]
+        self._silent_s = {rank: self._silent_s.get(rank, 0.0) + passed_s for rank in silent}
+        quorum = self._member.last_quorum
+        has_peers = quorum is not None and len(quorum.members) > 1 and not self._member.leaving
+        is_silent = has_peers and max(self._silent_s.values(), default=0.0) >= self._settings.timeout
+        self._num_reports += 1
+        return self._num_reports if is_silent or any(p.is_overdue for p in self._ranks.values()) else 0
 
     def _activity(self) -> Activity:
         found = self._ranks.values()

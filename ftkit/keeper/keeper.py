@@ -307,6 +307,7 @@ class Keeper:
         self._ranks[hello.rank] = peer
         self._size.keep(hello.planned_replicas)
         self._hangs.has_copies = hello.has_copies
+        self._hangs.trains_locally = hello.trains_locally
         if hello.running is not None:  # This keeper replaces one that may have reported for the job.
             self._is_first = hello.running.members[0].replica_id == self._name
         self._launcher.unit = "round" if hello.trains_locally else "step"
@@ -614,8 +615,7 @@ class Keeper:
         If this group hangs while other groups wait for it, the others continue without it. The group joins
         again if it resumes. Otherwise its processes are killed, within the limits of invariant I16.
         """
-        # In local training no step waits for a peer, and the round thread leaves a late member behind.
-        if self._is_ending or not self._is_member or self._group.hellos[0].trains_locally:
+        if self._is_ending or not self._is_member:
             return
         verdict = self._hangs.check(ranks, passed_s)
         if verdict is Verdict.HANGS:

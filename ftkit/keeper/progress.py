@@ -24,7 +24,7 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 logger = logging.getLogger(__name__)
 
 _SLOT = 256
-_RECORD = struct.Struct("<Qqqiidqqqqq??iqqdd48sQ")
+_RECORD = struct.Struct("<Qqqiidqqqqq??iqqddd48sQ")
 """The binary layout of one `RankProgress` in shared memory.
 
 The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
@@ -88,10 +88,17 @@ class RankProgress(msgspec.Struct):
     """
     rehearses_since: float = 0.0
     """The monotonic time since which the rank has been rehearsing its first step, or 0."""
+    overdue_since: float = -1.0
+    """The value that `since` had when the rank last kept a round of local training waiting for too long."""
     section_s: float = 0.0
     """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""
     section: bytes = b""
     """The name of the `Manager.section` block that the script is in. Only 48 bytes are stored."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the rank has missed a round of local training, and has made no progress since."""
+        return self.overdue_since == self.since
 
     @property
     def section_name(self) -> str:

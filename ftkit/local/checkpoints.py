@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from ftkit.errors import CheckpointError
 from ftkit.local.handover import Handover
+from ftkit.local.script_state import ScriptState
 from ftkit.runtime.checkpoints.edits import report_overrides
-from ftkit.runtime.drivers.peers import Peers, hand_over
+from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.state.registry import can_be_sent
 from ftkit.runtime.state.tree import deep_copy, map_tensors
 from transport.state.subclasses import clone
@@ -26,7 +29,10 @@ from transport.state.subclasses import clone
 logger = logging.getLogger(__name__)
 
 WAIT_S = 10.0
-"""How many seconds a checkpoint waits for the training thread to finish its current optimizer step."""
+"""How many seconds a checkpoint waits for the training thread to finish its current optimizer step.
+
+A longer `timeout` replaces this limit if the script has registered a state, which a checkpoint must hold.
+"""
 
 
 class InnerState:
@@ -35,8 +41,13 @@ class InnerState:
     This class implements `ftkit.runtime.checkpoints.contents.LocalTraining`.
     """
 
-    def __init__(self, peers: Peers, handover: Handover[Any], unlock: Callable[[], None]) -> None:
+    def __init__(
+        self, peers: Peers, script: ScriptState, handover: Handover[Any], unlock: Callable[[], None]
+    ) -> None:
         self._peers = peers
+        self._script = script
+        self.lacks = False
+        """Whether this rank has received the global parameters from a peer, but not the script's state."""
         self._handover = handover
         self.unlock = unlock
         self.counter: tuple[Callable[[int], None], Callable[[], int]] = (lambda _: None, lambda: 0)
@@ -70,10 +81,17 @@ class InnerState:
             and peers.checkpoints.schedule.due
             and peers.members()[0] == peers.name
         ):
-            self._copied = (peers.version, self.copy_inner())
+            with suppress(CheckpointError):  # The checkpoint itself tries again, and reports a failure.
+                self._copied = (peers.version, self.copy_inner())
 
     def copy_inner(self) -> dict[str, object]:
-        """Return a copy of the script's state, taken between two inner steps."""
+        """Return a copy of the script's state, taken between two inner steps.
+
+        Raises:
+            CheckpointError: the script has registered a state, which is not available now.
+        """
+        if self.lacks:
+            raise CheckpointError("this replica has not received the script's state yet")
         copied, self._copied = self._copied, None
         if copied is not None and copied[0] == self._peers.version:
             return copied[1]
@@ -81,15 +99,19 @@ class InnerState:
             return self._copy()
         answer = self._answer = SimpleQueue()
         self._handover.tell(self._handover.asked, self.serve)
+        has_state = self._peers.inner is not None
+        limit_s = max(WAIT_S, self._peers.timeout_s * has_state)
         try:
-            found = answer.get(timeout=WAIT_S)
+            found = answer.get(timeout=limit_s)
         except Empty:
-            logger.warning(
-                "the checkpoint omits the script's own state, such as the inner optimizer, because the "
-                "current training step did not finish in time for that state to be copied"
-            )
             found = {}
-        return {} if self._peers.in_group([not found])[0] else found
+        if not self._peers.in_group([not found])[0]:
+            return found
+        why = f"the current inner step has not finished within {limit_s:g} s"
+        if has_state:
+            raise CheckpointError(f"could not copy the script's state, because {why} (timeout)")
+        logger.warning("the checkpoint omits `local_step`, because %s", why)
+        return {}
 
     def serve(self) -> None:
         """Copy the script's state for the background thread, if that thread has asked for a copy.
@@ -105,7 +127,7 @@ class InnerState:
         if can_be_sent(states := [scheduler.state_dict() for scheduler in self.schedulers]):
             found["schedulers"] = deep_copy(states)
         if self._peers.inner is not None:
-            found["state"] = map_tensors(self._peers.inner[1](), lambda tensor: clone(tensor, "cpu"))
+            found["state"] = map_tensors(self._script.save(), lambda tensor: clone(tensor, "cpu"))
         return found
 
     def load_inner(self, state: object) -> None:
@@ -116,15 +138,29 @@ class InnerState:
         """
         self._loaded = state
 
+    def note_heal(self) -> None:
+        """Record that a peer's global parameters have replaced this rank's, so its script's state is old."""
+        self.lacks, self._loaded = self._peers.inner is not None, None
+
     def hand_over_loaded(self) -> None:
         """Ask the training thread to load the state that `load_inner` has remembered, if there is any."""
         loaded, self._loaded = self._loaded, None
 
         def load() -> None:
-            self.counter[0](loaded["local_step"])
-            if self._peers.inner is not None:
-                report_overrides(loaded.get("state"), self._peers.inner[1]())
-                hand_over(self._peers.inner[0], loaded)
+            if loaded:
+                self.counter[0](loaded["local_step"])
+            if self._peers.inner is None:
+                return
+            if loaded.get("state") is None:
+                logger.warning("the checkpoint was saved without the script's `state`, which starts anew")
+                return
+            saved, live = loaded["state"], self._peers.inner[1]()
+            report_overrides(saved, live)
+            if self._peers.objects and isinstance(live, dict) and isinstance(saved, dict):
+                if edited := sorted(saved.keys() ^ live.keys()):
+                    logger.warning("only the script or the checkpoint has these in `state`: %s", edited)
+                saved = {name: saved.get(name, own) for name, own in live.items()}
+            self._peers.load_inner(saved, "the checkpoint")
 
-        if loaded:
+        if loaded is not None:
             self._handover.tell(self._handover.asked, load)

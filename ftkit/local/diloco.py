@@ -30,6 +30,7 @@ from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
+from ftkit.local.script_state import ScriptState
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
@@ -136,15 +137,16 @@ class DiLoCo:
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
         self._peers = train_locally(manager, self._allocator)
         is_restored = self._peers.checkpoints is not None or not manager.settings.alone
+        self._script = ScriptState(self._peers, self._modules, self._steps_since_round)
         self._probe = StateProbe(
-            self._peers.inner[1] if is_restored and self._peers.inner is not None else dict,
+            self._script.save if is_restored else dict,
             lambda: [list(optimizer.state.values()) for optimizer in self._inner],
         )
         self._timer, self._meter = self._peers.timer, self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
-        self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
+        self._round_thread = RoundThread(self._peers, self._round, self._script, num_fragments=len(fragments))
         self._round_thread.inner.counter = (self._resume_at, lambda: self.local_step)
         self._round_thread.inner.schedulers = self._schedulers
         self._rounds: Handover[Place] = self._round_thread.handover
@@ -202,10 +204,10 @@ class DiLoCo:
         self._begun = True
         try:
             self._round_thread.start()
+            self._adopt()
         except BaseException:
             self._round_thread.close(finished=False)
             raise
-        self._adopt()
         self._global.take_rest(self._whole_model())
         self._probe.at(self.local_step)
         self._peers.start_timer()
@@ -238,7 +240,7 @@ class DiLoCo:
         return [p for group in self._groups() for p in group["params"]]
 
     def _before_step(self, *_: object) -> None:
-        if self._rounds.state is State.COPYING:
+        while self._rounds.state is State.COPYING:
             with self._waiting():
                 self._rounds.wait_copied()
             self._round_thread.check()
@@ -252,14 +254,18 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
-        self._round.since += 1
+        self._round.since += not self._script.end_repeated_step()
         self._allocator.end_step()
         self._peers.note_inner_step()
         self._meter.end_inner_step()
         self._follow_schedule()
         self._probe.at(self.local_step)
         if self._rounds.end_step() or self._round.since >= self._due:
-            self._look_in()
+            self._script.is_in_step = True
+            try:
+                self._look_in()
+            finally:
+                self._script.is_in_step = False
         self._timer.open_gap()
 
     def _waiting(self) -> AbstractContextManager[None]:
@@ -288,6 +294,11 @@ class DiLoCo:
         """
         return self._interval - (self._schedule.delay or 0)
 
+    def _steps_since_round(self) -> int:
+        """Return the steps that count towards the next round. They are negative until a merge is due."""
+        is_unmerged = self._round.scheduled and self._round.merged < self._round.number
+        return min(0, self._round.since - self._merge_at) if is_unmerged else self._round.since
+
     @property
     def _blocked(self) -> bool:
         """Whether training must wait for the next synchronization.
@@ -313,6 +324,8 @@ class DiLoCo:
             # If the round is a whole interval overdue, block until it finishes. Without a fixed delay, block
             # only for a quorum, and never for a slower replica.
             overdue = self._round.since >= 2 * self._interval
+            # A joiner that has received this replica's counters must reach the round at the same count.
+            overdue |= self._script.has_lent and self._round.since >= self._due and not rounds.in_quorum
             blocked = self._blocked
             late = blocked or (overdue and not (self._schedule.delay is None and rounds.in_quorum))
             if rounds.received:
@@ -373,7 +386,7 @@ class DiLoCo:
             reshard(self._modules)
             self._global.merge(fragment)
         if place.scheduled:
-            self._round.since = 0
+            self._round.since, self._script.has_lent = 0, False
             self._follow_schedule()
             self._save_schedules()
         self._round.merged = place.number
@@ -405,8 +418,10 @@ class DiLoCo:
         current step.
         """
         self.last_round, healed = self._reported_place(), self._rounds.received
+        since = self._script.load()  # It may hold a peer's own weights, so the global ones come after it.
         self._take_global()
-        self._round.since, self._round.merged = self._rounds.ahead, self.last_round.number
+        self._round.since = self._rounds.ahead if since is None else since
+        self._round.merged = self.last_round.number
         self._needs_round = False
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch warns about scheduler steps without optimizer steps

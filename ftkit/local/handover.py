@@ -108,10 +108,10 @@ class Handover(Generic[Place]):
         """The outcome of the last synchronization round or state transfer."""
         self.error: BaseException | None = None
         """The exception that stopped the round thread."""
-        self.errand: Callable[[], None] | None = None
-        """A function that the background thread wants the training thread to call, or None.
+        self.errands: deque[Callable[[], None]] = deque()
+        """The functions that the background thread wants the training thread to call.
 
-        This is used to transfer the script's own state to a replica that joins.
+        They are used to transfer the script's own state to a replica that joins, or to a checkpoint.
         """
         self._made = 0
         """The number of inner steps taken."""
@@ -152,7 +152,7 @@ class Handover(Generic[Place]):
         """
         self._made += 1
         waits = self.state in (State.GATHERED, State.DONE) or self.received or self.wanted > 0
-        waits = waits or self.errand is not None
+        waits = waits or bool(self.errands)
         return waits or self._made >= self._look_at
 
     def look(self) -> None:
@@ -212,9 +212,9 @@ class Handover(Generic[Place]):
     def wait_copied(self) -> None:
         """Wait until the background thread has copied the model's parameters for this round.
 
-        The wait also ends if the copy is canceled because a new quorum must form first.
+        The wait also ends if the copy is canceled because a new quorum must form first, or for an errand.
         """
-        while self.state is State.COPYING and self.error is None:
+        while self.state is State.COPYING and self.error is None and not self.errands:
             self.wait()
 
     def taken(self) -> None:
@@ -260,7 +260,7 @@ class Handover(Generic[Place]):
 
     def asked(self, errand: Callable[[], None]) -> None:
         """Record a callback that the training thread must run."""
-        self.errand = errand
+        self.errands.append(errand)
 
     def ended(self, error: BaseException) -> None:
         """Record the exception that stopped the round thread."""

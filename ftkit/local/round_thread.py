@@ -13,11 +13,14 @@ from __future__ import annotations
 import logging
 import math
 import threading
+from collections.abc import Callable
 
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
 from ftkit.local.checkpoints import InnerState
 from ftkit.local.handover import Handover, Request, State
 from ftkit.local.rounds import FragmentRound, Place
+from ftkit.local.script_state import ScriptState
+from ftkit.runtime.drivers.lending import Lending
 from ftkit.runtime.drivers.peers import Peers
 
 logger = logging.getLogger(__name__)
@@ -32,7 +35,10 @@ The limit does not include the time that the replicas then need to finish their 
 class RoundThread:
     """The background thread that synchronizes the replicas. The training thread starts and stops it."""
 
-    def __init__(self, peers: Peers, round_: FragmentRound, *, num_fragments: int) -> None:
+    def __init__(
+        self, peers: Peers, round_: FragmentRound, script: ScriptState, *, num_fragments: int
+    ) -> None:
+        self._script = script
         self._peers = peers
         self._round = round_
         self._num_fragments = num_fragments
@@ -41,7 +47,8 @@ class RoundThread:
         self.handover: Handover[Place] = Handover(agree, peers.wake)
         self._thread = threading.Thread(target=self._run, name="ftkit-rounds", daemon=True)
         self._closed = False
-        self.inner = InnerState(peers, self.handover, round_.joined)
+        self.inner = InnerState(peers, script, self.handover, round_.joined)
+        self._lending = Lending(peers, self._ask, self.inner.note_heal)
         # Only the round thread accesses these fields.
         self._stage = State.RESTING
         """How far the current synchronization has progressed: RESTING, GATHERING or REDUCING.
@@ -80,9 +87,8 @@ class RoundThread:
 
         The exception is `Left` if this replica has left the job gracefully.
         """
-        errand, self.handover.errand = self.handover.errand, None
-        if errand is not None:
-            errand()
+        while self.handover.errands:
+            self.handover.errands.popleft()()
         if self.handover.error is not None:
             self._peers.told()
             raise self.handover.error
@@ -106,6 +112,9 @@ class RoundThread:
         """
         self._round.load(state)
         self._healed, self._stage = True, State.RESTING
+        self.inner.lacks = (
+            False  # A checkpoint brings the script's state along. After a heal, it is set again.
+        )
 
     def settle(self) -> bool:
         """Complete a synchronization that was interrupted while the replicas were committing it.
@@ -160,6 +169,8 @@ class RoundThread:
             return False
         if over:
             self._leave_quorum()
+            if self._peers.is_overdue():
+                self._wait_for_script()
             self._join()
         elif not idle:
             self._attempt()
@@ -183,6 +194,16 @@ class RoundThread:
         self.handover.tell(self.handover.left)
         if not self._handing_over and self._peers.in_group([self._peers.is_leaving()])[0]:
             self._handing_over, self._asks = True, self._num_fragments
+
+    def _ask(self, errand: Callable[[], None]) -> None:
+        self.handover.tell(self.handover.asked, errand)
+
+    def _wait_for_script(self) -> None:
+        """Stay out of the job until the script has resumed. Otherwise the peers would wait for it again."""
+        has_resumed = threading.Event()
+        self._ask(has_resumed.set)
+        while not (has_resumed.wait(0.1) or self._closed or self._peers.has_failed()):
+            pass
 
     def _join(self) -> None:
         """Connect to the other replicas, and retry until that succeeds.
@@ -221,14 +242,11 @@ class RoundThread:
         )
 
     def _share_inner_state(self) -> None:
-        """Send the state that the training script has registered to replicas that join a running job.
-
-        Nothing is sent at the start of a job, when all replicas already have the same state.
-        """
-        new, trains = self._is_new and self._healed, bool(self._round.ahead() or self._peers.version.step > 0)
-        self._peers.share_inner_state(
-            lambda errand: self.handover.tell(self.handover.asked, errand), new=new, old=trains and not new
-        )
+        """Send the state that the script has registered to the replicas that have healed, or receive it."""
+        self.inner.lacks = lacks = bool(self._peers.in_group([self.inner.lacks])[0])
+        has_stepped = bool(self._peers.in_group([self._round.ahead() != 0])[0])
+        self._lending.run(self._script, lacks=lacks, has_stepped=has_stepped, is_new=self._is_new)
+        self.inner.lacks = False
 
     def _attempt(self) -> None:
         """Try once to average the model with the other replicas.

@@ -83,6 +83,20 @@ class ProgressReporter:
         self._now.inner_steps += 1
         self._go_on()
 
+    @property
+    def since(self) -> float:
+        """The monotonic time of this rank's last progress."""
+        return self._now.since
+
+    def note_overdue(self, since: float) -> None:
+        """Record that the peers have waited too long at a round, unless there is progress after `since`."""
+        self._now.overdue_since = since
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether this rank has made no progress since `note_overdue`."""
+        return self._now.is_overdue
+
     def committed(self, version: Version) -> None:
         """Record that a step was committed."""
         self._now.version = version

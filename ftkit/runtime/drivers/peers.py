@@ -10,27 +10,26 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from itertools import compress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 
-from ftkit.core.heal_routes import lenders
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.rank import Fault, Phase
-from ftkit.errors import Aborted, ConfigError, GroupError
+from ftkit.errors import Aborted, ConfigError, GroupError, HealError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
+from ftkit.runtime.activity.lateness import Lateness
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.quorum.connections import first_line
-from ftkit.runtime.state.registry import Load, StateRegistry
+from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.training_step import TrainingStep
-from transport import TransportError
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +73,8 @@ class Peers(Feature):
         That state is everything except the synchronized parameters. An example is the inner optimizer's
         state.
         """
+        self.objects = state.objects.by_name
+        """The objects of which that state consists, unless the script has passed two functions."""
         state.beside_training = True
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
@@ -85,7 +86,10 @@ class Peers(Feature):
         """
         self.meter, self.checkpoints = meter, checkpoints
         self.timer = quorums.timer
-        self._step = step
+        self.step = self._step = step
+        self.timeout_s = settings.timeout
+        self._lateness = Lateness(quorums.progress, quorums.waits, settings.timeout)
+        self._has_greeted = False
         self._rank = step.rank
         self._mailbox = quorums.mailbox
         self._connections = quorums.connections
@@ -114,6 +118,7 @@ class Peers(Feature):
 
         This does not start a synchronization. It raises the same errors as `Manager.start_step`.
         """
+        self._has_greeted = False
         self._join_job()
         self._step.join()
         if not self._step.stays_until:  # from now on, this replica must send its updates before it leaves
@@ -126,49 +131,31 @@ class Peers(Feature):
         """
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
+        self._has_greeted = True
         self._step.quorums.report_entered()
         return greatest
 
-    def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
-        """Copy the script's own state, such as its inner optimizer, to the replicas that have just joined.
+    def load_inner(self, state: object, origin: str) -> None:
+        """Pass a state to the script's load function. Call this on the training thread.
 
-        The state comes from a replica that has already trained. `old` is True on such a replica, and `new` is
-        True on a replica that has just joined.
-
-        `ask` runs the script's save or load function on the training thread. Training pauses only while that
-        function runs. If the copy fails, a warning is logged and training continues.
+        Raises:
+            HealError: the function has failed, so this replica must not train (I5).
         """
-        quorums, inner = self._step.quorums, self.inner
-        quorum, names, healer = quorums.quorum, self.members(), quorums.healer
-        assert quorum is not None, "a quorum has been joined"
-        lends = inner is not None and healer.can_lend
-        flags = self.agree([lends and flag and name == self.name for name in names for flag in (old, new)])
-        chosen = lenders(list(compress(names, flags[::2])), list(compress(names, flags[1::2])))
-        if not chosen:
-            return
-        with healer.lending(quorum.id):
-            if inner is not None and self.name in chosen.values():
-                ask(lambda: healer.lend(quorum.id, inner[1]))
-            elif inner is not None and self.name in chosen:
-                state = self._borrow(quorum.id, chosen[self.name])
-                ask(lambda: hand_over(inner[0], state))
-            # no round starts before this barrier, so training does not wait for new replicas
-            self.agree([0], wait_long=True)
-
-    def _borrow(self, quorum_id: int, name: str) -> dict[str, object]:
-        """Receive the script's state from the replica `name`. Return an empty dict on failure."""
-        quorums, self._awaits = self._step.quorums, True
+        assert self.inner is not None, "the script has registered a state"
         try:
-            source = quorums.offers[quorum_id].records[name]
-            return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
-        except TransportError as error:
-            if not self._rank.error:  # otherwise the next quorum retries the transfer
-                logger.warning(
-                    "could not receive the script's state from %s; starting without it: %s",
-                    name,
-                    first_line(error),
-                )
-            return {}
+            self.inner[0](state)
+        except Exception as error:
+            raise HealError(
+                f"{self.name} could not load the script's state from {origin} ({type(error).__name__}: "
+                f"{first_line(error)}). The script must register the same state as the one that has saved it"
+            ) from error
+
+    @contextmanager
+    def awaiting(self) -> Iterator[None]:
+        """Mark a block that waits for other replicas, so that `stop` interrupts it."""
+        self._awaits = True
+        try:
+            yield
         finally:
             self._awaits = False
 
@@ -191,6 +178,14 @@ class Peers(Feature):
         return (
             self._rank.phase is not Phase.READY or bool(self._rank.error) or self._mailbox.fatal is not None
         )
+
+    def is_overdue(self) -> bool:
+        """Return whether this group has kept its peers waiting, and has made no progress since."""
+        return bool(self.in_group([self._step.quorums.progress.is_overdue])[0])
+
+    def has_failed(self) -> bool:
+        """Return whether this rank must exit with an error."""
+        return self._mailbox.fatal is not None
 
     def can_move_on(self) -> bool:
         """Return whether the next quorum (set of replicas) is ready, so that this replica can switch to it.
@@ -278,8 +273,11 @@ class Peers(Feature):
         A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
         left earlier, a restarting replica could find the job empty and train again from the beginning.
 
-        Also warn if this rank waits for its own group. The next warning needs a wait that is twice as long.
+        Also watch for a replica that misses a round, and warn if this rank waits for its own group. The next
+        warning needs a wait that is twice as long.
         """
+        if self._has_greeted and not self.has_ended:
+            self._lateness.check(self._connections.votes)
         if (waited_s := time.monotonic() - self._summing_since) > self._warns_after_s:
             self._warns_after_s = 2 * waited_s
             logger.warning(
@@ -327,14 +325,12 @@ class Peers(Feature):
         """
         failure: GroupError | None = None
         greatest: list[int] = []
-        self._awaits = True
         try:
             timeout = self._quorum_timeout_s if wait_long else None
-            greatest = self._connections.votes.highest(list(values), timeout_s=timeout)
+            with self.awaiting():
+                greatest = self._connections.votes.highest(list(values), timeout_s=timeout)
         except GroupError as error:
             failure = error
-        finally:
-            self._awaits = False
         if self.in_group([failure is not None])[0]:
             failure = failure or GroupError("another rank of this group could not reach the other replicas")
             self._step.fail(failure)
@@ -417,18 +413,6 @@ class Peers(Feature):
             return False
         self._step.count_batches()
         return True
-
-
-def hand_over(load: Load, state: dict[str, object]) -> None:
-    """If a peer's state has arrived, load it with the script's load function."""
-    if "state" in state:
-        try:
-            load(state["state"])
-        except Exception:
-            logger.warning(
-                "`load_state_dict` failed on the state received from another replica or a checkpoint",
-                exc_info=True,
-            )
 
 
 def refuse_shared(*names: str) -> None:

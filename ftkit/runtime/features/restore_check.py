@@ -8,8 +8,8 @@ Sharded tensor subclasses, such as quantized weights, have two limits:
 * A sharded subclass needs the same sharding in all replicas and after a resume. `ftkit checkpoint export`
   refuses a model with such weights, so gather and save it in the script, or export only its adapter.
 * In local training, an inner optimizer in `state` whose tensors are sharded subclasses must create them
-  before the first step. A joining replica cannot receive such tensors, so it warns, and keeps the initial
-  values of all objects in `state`.
+  before the first step. A replica that was excluded cannot receive such tensors, so it exits, and receives
+  them after its restart.
 """
 
 from __future__ import annotations

@@ -16,9 +16,12 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import torch
 
 from ftkit.config import Settings
+from ftkit.config.scrub import scrub
 from ftkit.core.drift import Held, choose, digest_of
 from ftkit.core.heal_plan import Plan
 from ftkit.core.heal_routes import Route, forwarders, routes_of
@@ -35,6 +38,7 @@ from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.own import copy_between_ranks
 from ftkit.runtime.state.registry import Save, StateRegistry
+from ftkit.runtime.state.tree import deep_copy, map_tensors
 from transport import (
     DistributedTransport,
     HTTPTransport,
@@ -106,6 +110,8 @@ class Healer:
         It receives the version of the state to reach, and returns True on success. LocalSGD and DiLoCo use it
         to apply an all-reduce result that this replica already has.
         """
+        self.on_healed: Callable[[], None] = lambda: None
+        """A callback that runs when this rank has loaded a peer's state."""
         self._over = 0
         """The id of the newest quorum that was aborted.
 
@@ -359,6 +365,7 @@ class Healer:
         except Exception as error:
             return None, error
         rank.end_heal()
+        self.on_healed()
         return report.last, None
 
     def _serve(self, name: str, state: object, *, forwards: bool = False) -> None:
@@ -449,49 +456,47 @@ class Healer:
     def lend(self, quorum_id: int, save: Save) -> None:
         """Publish a copy of the result of `save`, for joining replicas to download with `borrow`.
 
-        This runs on the training thread. An error affects only the joining replicas.
+        This runs on the training thread. An error is published instead, and ends only the joining replicas.
         """
-        assert isinstance(self._transport, HTTPTransport), "only this transport can lend"
-        with self._lends:
-            if self._lends_in != quorum_id:  # the borrowers are no longer waiting
-                return
-            try:
-                self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
-            except Exception as error:
-                logger.warning(
-                    "could not send the script's `state_dict` to a joining replica, which will start "
-                    "without that state: %r",
-                    error,
-                )
-                with suppress(TransportError):  # this process may be about to exit
-                    self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
+        name, transport = f"{quorum_id}.inner", self._transport
+        try:
+            state = save()  # It may run collectives, so all ranks call it even if the quorum has ended (H5).
+            with self._lends:
+                if self._lends_in != quorum_id:  # the borrowers are no longer waiting
+                    return
+                if isinstance(transport, HTTPTransport):
+                    transport.publish(name, state, snapshot=True)
+                else:
+                    transport.publish(name, deep_copy(map_tensors(state, torch.Tensor.detach)))
+        except Exception as error:
+            logger.warning("could not send the script's `state_dict`, so a replica cannot join: %r", error)
+            with self._lends, suppress(TransportError):  # this process may be about to exit
+                if self._lends_in == quorum_id:
+                    transport.publish(name, {"error": scrub(repr(error))})
 
-    def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
-        """Download the state that the replica `source` has published with `lend`.
-
-        Return `{"state": ...}`, or an empty dict if `source` could not publish its state.
-        """
+    def borrow(self, quorum_id: int, source: Record, into: Examples) -> dict[str, Any]:
+        """Download what the replica `source` has published with `lend`. Then call `share_borrowed`."""
         name = f"{quorum_id}.inner"
-        found: object = {}
+        found: Any = {"state": None}
         try:
             self._begin(quorum_id, name)
             if self.downloads:
-                found = self._transport.fetch(
-                    [source.transports[self._group_rank]], name, Examples(()), deadline_s=limit_s
-                )
+                address = source.transports[self._group_rank]
+                own = into if self.can_lend else into.state
+                found = self._transport.fetch([address], name, own, deadline_s=self._timeout_s)
         finally:
             self.end()
-            if self._state.is_equal_on_ranks:
-                found = self.pass_on(0, found, into=Examples(()))
-        assert isinstance(found, dict), "as published"
-        return found
+        return dict(found)
+
+    def share_borrowed(self, found: dict[str, Any], into: Examples) -> Any:
+        """Return the result of `borrow`, which the group's first rank may have downloaded for all ranks."""
+        if not self._state.is_received_once:
+            return found
+        return self.pass_on(0, found, into=into if self.can_lend else into.state)
 
     @property
     def can_lend(self) -> bool:
-        """Whether the transport can offer a copy of the state for download while training continues.
-
-        Only the HTTP transport can.
-        """
+        """Whether the transport is ftkit's, which can copy a state itself and can create DTensors."""
         return isinstance(self._transport, HTTPTransport)
 
     def _use_group(self, quorum_id: int) -> None:
