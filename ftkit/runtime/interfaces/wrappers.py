@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.hooks import Hook
@@ -14,6 +14,7 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.base import StepInterface
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.blocking import Combine, combine, sum_between_steps
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
@@ -43,6 +44,9 @@ class WrapperInterface(StepInterface):
         self.remove_feature = step.quorums.features.remove
         self.measure = step.passes.norms.add
         self.check_shared = step.passes.norms.add_shared
+        self._allreduce_begins = False
+        """Whether the script leaves it to `allreduce` to begin its steps."""
+        self._has_reduced_between = False
 
     def declare_model(
         self,
@@ -111,15 +115,24 @@ class WrapperInterface(StepInterface):
         )
         return self._step.reduce(call)
 
-    def allreduce(self, tensor: torch.Tensor, codec: Codec | None, *, average: bool) -> Collective:
-        """Average or sum one of the script's tensors over the replicas; see `Manager.allreduce`."""
-        self.need_step()
+    def allreduce(
+        self, tensor: torch.Tensor, codec: Codec | None, *, average: bool, operation: Combine | None = None
+    ) -> Collective:
+        """Average or sum one of the script's tensors over the replicas; see `Manager.allreduce`.
+
+        An `operation` such as `torch.maximum` replaces the sum. The call then blocks.
+        """
+        is_between_steps = self._is_between_steps()
+        if operation is not None:
+            return combine(self._step, tensor, operation)
         group = self._step.quorums.connections.data
         if not (tensor.is_cuda or group.takes_host_tensors):
             raise ConfigError(
                 f"{type(group).__name__} reduces tensors on a GPU only; move the tensor "
                 "to the GPU, or pass `pg=ProcessGroupGloo()` to the manager"
             )
+        if is_between_steps:
+            return sum_between_steps(self._step, tensor, codec, average=average)
         self._step.passes.note_averaged(tensor.numel() * average)
         call = Collective(self._step.collectives, tensor, average=average, codec=codec)
         is_plain = type(call.tensor) is torch.Tensor and call.tensor.is_floating_point() and tensor.dim() > 0
@@ -131,6 +144,28 @@ class WrapperInterface(StepInterface):
         ):
             self.measure(call.tensor, last=False)  # The script averages its gradients itself.
         return self._step.reduce(call)
+
+    def _is_between_steps(self) -> bool:
+        """Return whether the script's all-reduce follows a step. Otherwise make sure that one is running."""
+        step = self._step
+        self._allreduce_begins |= not step.begun_by
+        if step.started or step.is_dry or self._allreduce_begins or self._driver.is_local:
+            self.need_step()
+            return False
+        if not self._has_reduced_between:
+            self._has_reduced_between = True
+            self._driver.add_hook(Feature.on_vote, self._begin_late)
+        return True
+
+    def _begin_late(self) -> None:
+        """Handle a vote on a step that nothing has begun, so that its all-reduces have run before it."""
+        step = self._step
+        if step.started or self._allreduce_begins:
+            return
+        self._allreduce_begins, quorum = True, step.quorums.quorum
+        self.need_step()
+        if step.quorums.quorum is not quorum:
+            step.report_error(GroupError("the members have changed since this step's all-reduces"))
 
     @property
     def has_peers(self) -> bool:
