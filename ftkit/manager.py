@@ -257,6 +257,10 @@ class Manager(DeprecatedManagerNames):
         CPU. Once an error has occurred in a step, this call does nothing and does not raise. All replicas
         then repeat the step.
 
+        Between two steps, as after `optimizer.step()`, the call blocks, and covers the replicas of the last
+        step. If one of them fails, the tensor stays unchanged and `wait()` returns False. The call begins a
+        step only in a script whose first step it has begun.
+
         Raises:
             ConfigError: the tensor is in host memory, but the process group is NCCL.
         """
@@ -889,6 +893,16 @@ def share_in_setup(manager: Manager, value: bytes) -> bytes:
 def keep_group(manager: Manager) -> None:
     """Keep the manager's default gloo process group, even if the gradients are on a GPU."""
     manager._engine.keep_group()
+
+
+def allow_other_group(manager: Manager) -> None:
+    """Let LocalSGD and DiLoCo replace a process group that cannot send tensors in host memory."""
+    manager._engine.replaces_device_group = True
+
+
+def restricted(manager: Manager, timeout_s: float | None, *, admits: bool) -> AbstractContextManager[None]:
+    """Return a context in which a step begins with another `quorum_timeout`, or admits no joiner."""
+    return manager._engine.step.quorums.restricted(timeout_s, admits=admits)
 
 
 def train_locally(manager: Manager, allocator: object) -> Peers:

@@ -30,6 +30,7 @@ from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
+from ftkit.config.torchft import with_torchft
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd, with_etcd
@@ -88,6 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
     add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
     add("--log-dir", type=Path, metavar="DIR", help="also write each group's output to a file")
+    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
     add_settings(parser, COMMON)
     ends = parser.add_argument_group("restarts and shutdown")
     most = LaunchSpec.max_restarts
@@ -176,6 +178,7 @@ def run(args: argparse.Namespace) -> int:
     settings = Settings.from_arguments(args, etcd=default_etcd, group_rank=0, group_world_size=1)
     spec = _spec(args, settings)
     environ = child_environment()
+    environ |= with_torchft(environ) if args.torchft else {}
     need_gpus(environ, spec.num_groups, spec.devices_per_group)
     if spec.log_dir is not None:
         spec.log_dir.mkdir(parents=True, exist_ok=True)

@@ -20,6 +20,7 @@ import ftkit
 from ftkit import torchft
 from ftkit.config.arguments import SettingArguments
 from ftkit.errors import ConfigError
+from ftkit.torchft.arguments import NAMES, NOT_NEEDED
 from tests.cli.conftest import Running
 
 pytestmark = pytest.mark.usefixtures("fork_server")
@@ -95,8 +96,8 @@ def test_torchft_arguments_are_translated(caplog: pytest.LogCaptureFixture) -> N
         manager.start_quorum(allow_heal=True)
         tensor = torch.ones(2)
         assert manager.allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
-        with pytest.raises(ConfigError, match="only AVG and SUM"):
-            manager.allreduce(tensor, reduce_op=torch.distributed.ReduceOp.MAX)
+        with pytest.raises(ConfigError, match="supports AVG and SUM"):
+            manager.allreduce(tensor, reduce_op=torch.distributed.ReduceOp.BAND)
         assert manager.should_commit(timeout=5)
         inner = torch.optim.SGD([torch.ones(1, requires_grad=True)])
         assert torchft.Optimizer(manager, inner).optim is inner
@@ -171,8 +172,8 @@ def test_torchft_keywords_and_the_managed_group_work() -> None:
         assert manager.start_quorum() == 7
         torch.distributed.all_reduce(tensor := torch.ones(2), group=wrapped.process_group)
         assert tensor.tolist() == [wrapped.process_group.size()] * 2
-        with pytest.raises(ConfigError, match="only AVG and SUM"):
-            torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX, wrapped.process_group)
+        with pytest.raises(ConfigError, match="supports AVG and SUM"):
+            torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.BAND, wrapped.process_group)
     with torchft.ProcessGroupGloo() as group, pytest.raises(ConfigError, match="call `configure`"):
         group.reconfigure(None)
     assert type(group) is ftkit.ProcessGroupGloo
@@ -199,7 +200,7 @@ def _unknown_keywords(node: ast.FunctionDef, function) -> set[str]:
     own = inspect.signature(function).parameters
     if function is torchft.Manager.__init__:
         known = {*inspect.signature(ftkit.Manager).parameters, *SettingArguments.__annotations__}
-        return theirs - {*known, *torchft._NAMES, *torchft._NOT_NEEDED, "lighthouse_addr", "world_size_mode"}
+        return theirs - {*known, *NAMES, *NOT_NEEDED, "lighthouse_addr", "world_size_mode"}
     if any(one.kind is one.VAR_KEYWORD for one in own.values()):
         return set()
     return theirs - {*own, *inspect.getclosurevars(function).nonlocals.get("names", ())}
@@ -228,7 +229,6 @@ def test_the_names_and_keywords_of_the_published_package_work_or_give_advice(tmp
             with pytest.raises(ConfigError, match=f"{name} is not in ftkit: ."):
                 own()
             continue
-        own = type(own(None)) if name.endswith("Transport") else own
         for method, theirs in methods(node).items():
             function = getattr(own, method, None)
             has_own_arguments = name.startswith("ProcessGroup") and method != "__init__"  # as documented

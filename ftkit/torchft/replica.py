@@ -1,0 +1,154 @@
+"""Give ftkit's manager torchft's arguments and methods."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from datetime import timedelta
+from typing import Any, ClassVar, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+
+from ftkit import manager as ours
+from ftkit.errors import ConfigError
+from ftkit.groups.quantized import Quantize
+from ftkit.manager import allow_other_group, restricted, state_of, wrapper_interface
+from ftkit.runtime.state.registry import Load, Save
+from ftkit.runtime.step.collectives import Collective
+from ftkit.torchft.arguments import NOT_NEEDED, ignored_variables, keywords, translate
+from ftkit.torchft.groups import unwrapped
+from ftkit.torchft.store import meet_at_store
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+_OPERATIONS = {
+    dist.ReduceOp.MAX: torch.maximum,
+    dist.ReduceOp.MIN: torch.minimum,
+    dist.ReduceOp.PRODUCT: torch.mul,
+}
+
+
+class Manager(ours.Manager):
+    """A version of ftkit's manager that also accepts torchft's arguments."""
+
+    _is_switched: ClassVar[bool] = False
+
+    def __init__(self, *first: Any, **given: Any) -> None:
+        """Translate renamed arguments, and log the arguments and variables that have no effect."""
+        settings = translate(first, given, is_switched=self._is_switched)
+        settings["pg"] = unwrapped(settings.get("pg"))
+        with meet_at_store(settings) as address:
+            super().__init__(**settings | address)
+        allow_other_group(self)  # torchft scripts also pass NCCL to DiLoCo.
+        self._timeout = timedelta(seconds=self.settings.timeout)  # torchtitan reads this.
+        self._warned: set[str] = set()
+        for name in NOT_NEEDED.keys() & given.keys():
+            logger.info("the Manager argument %s is not needed: %s", name, NOT_NEEDED[name])
+        for message in ignored_variables(is_switched=self._is_switched):
+            self._warn(message)
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            logger.warning("%s", message)
+
+    def allreduce(
+        self,
+        tensor: torch.Tensor,
+        should_quantize: Quantize = False,
+        reduce_op: Any = dist.ReduceOp.AVG,
+        *,
+        average: bool = True,
+    ) -> Collective:
+        """Reduce a tensor over the replicas, in place. MAX, MIN and PRODUCT block, and suit small tensors."""
+        reduce_op = getattr(reduce_op, "op", reduce_op)  # torch's options wrap the constant.
+        if reduce_op in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
+            is_average = average and reduce_op == dist.ReduceOp.AVG
+            return super().allreduce(tensor, should_quantize, average=is_average)
+        if reduce_op not in _OPERATIONS or should_quantize:
+            raise ConfigError(
+                f"allreduce supports AVG and SUM, and unquantized MAX, MIN and PRODUCT, but got {reduce_op}"
+            )
+        return wrapper_interface(self).allreduce(
+            tensor, None, average=False, operation=_OPERATIONS[reduce_op]
+        )
+
+    load_state_dict = keywords(ours.Manager.load_state_dict, state_dict="state")
+    register_state_dict_fn = keywords(
+        ours.Manager.register_state_dict_fn, key="name", load_state_dict="load", state_dict="save"
+    )
+
+    def allow_state_dict_read(self) -> None:
+        """Do nothing, because ftkit calls `state_dict` only on the training thread, between two steps."""
+
+    disallow_state_dict_read = allow_state_dict_read
+
+    def wrap_future(self, fut: Future[T], default: T, timeout: timedelta | None = None) -> Future[T]:
+        """Return a future of `fut`'s result. An error or a timeout fails the step, and gives `default`."""
+        result: Future[T] = Future()
+        first = threading.Lock()
+        seconds = self.settings.timeout if timeout is None else timeout.total_seconds()
+
+        def finish(*_: object) -> None:
+            if not first.acquire(blocking=False):
+                return
+            timer.cancel()
+            value = default
+            try:
+                if not fut.done():
+                    raise TimeoutError(f"a future has not completed within {seconds:g} s")
+                value = fut.wait()
+            except Exception as error:
+                self.report_error(error)
+            result.set_result(value)
+
+        timer = threading.Timer(seconds, finish)
+        timer.daemon = True
+        timer.start()
+        fut.add_done_callback(finish)
+        return result
+
+    def start_quorum(
+        self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | float | None = None
+    ) -> int:
+        """Begin a training step. `timeout` replaces `quorum_timeout` for this call.
+
+        With `shrink_only`, or without `allow_heal`, no replica joins at the end of this step. The members
+        agree on a join in the vote before it, so a replica that they have already admitted still joins now.
+        """
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if not allow_heal:
+            self._warn("with allow_heal=False no replica joins, but one that is behind still heals first")
+        with restricted(self, seconds, admits=allow_heal and not shrink_only):
+            return self.start_step()
+
+    def wait_quorum(self) -> None:
+        """Do nothing.
+
+        torchft waits here until it knows which replicas take part in the step. ftkit already knows that when
+        the step begins.
+        """
+
+    def should_commit(self, timeout: object = None) -> bool:
+        """Agree with the other replicas on whether the step succeeded, and return True if it did.
+
+        All replicas must wait equally long, so the manager's `timeout` applies instead of the argument.
+        """
+        if timeout is not None:
+            self._warn("should_commit(timeout=...) has no effect; the manager's `timeout` limits the vote")
+        return super().should_commit()
+
+    def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
+        """Register two functions that copy state to a replica that joins.
+
+        `state_dict` is called on a running replica. `load_state_dict` receives the result on the new one.
+        """
+        name = "set_state_dict_fns" if "user" in state_of(self).names else "user"
+        self.register_state_dict_fn(name, load_state_dict, state_dict)
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leave the job gracefully. The call always waits for that, so that the peers lose no step."""
+        super().shutdown()

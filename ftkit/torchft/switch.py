@@ -1,0 +1,136 @@
+"""Build the modules that `import torchft` gives once the switch is on.
+
+They have the names of `ftkit.torchft`, except where that package has released a behavior that differs from
+torchft's. This module defines those.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
+from typing import Any
+
+import torch
+
+import ftkit.torchft
+from ftkit.errors import ConfigError
+from ftkit.local import diloco, local_sgd
+from ftkit.manager import state_of
+from ftkit.torchft import groups, replica
+from ftkit.torchft.lighthouse import LighthouseServer
+
+
+class Manager(replica.Manager):
+    """A manager that follows torchft's variables, and takes the lighthouse's address for that of an etcd."""
+
+    _is_switched = True
+
+    def num_participants(self) -> int:
+        """Return how many replica groups contribute to the current step, or 0 before the first one."""
+        return super().num_participants() if self.quorum_id else 0
+
+    def participating_rank(self) -> int | None:  # type: ignore[override]
+        """Return this replica group's rank in the current step, or None before the first one."""
+        return super().participating_rank() if self.quorum_id else None
+
+
+class Optimizer(torch.optim.Optimizer):
+    """An optimizer that only begins each step and votes on it, as torchft's does.
+
+    Unlike ftkit's wrapper, it averages no gradient and declares nothing to the manager. torchtitan relies on
+    that, because it also creates this wrapper under DiLoCo, and around an optimizer that calls the wrapper.
+    """
+
+    def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
+        self.manager = manager
+        self.optim = optim
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "optim":
+            raise AttributeError(name)
+        return getattr(self.optim, name)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Begin a step, and reset the gradients."""
+        self.manager.start_quorum()
+        self.optim.zero_grad(set_to_none)
+
+    def step(self, closure: Any = None) -> Any:
+        """Update the parameters if the replicas agree that the step has succeeded."""
+        if closure is not None:
+            raise ConfigError("torchft's Optimizer takes no closure; ftkit.Optimizer does")
+        if self.manager.should_commit():
+            try:
+                self.optim.step()
+            except BaseException as error:
+                self.manager.finish_step(error)
+                raise
+            self.manager.finish_step()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the wrapped optimizer."""
+        return self.optim.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load the state of the wrapped optimizer."""
+        self.optim.load_state_dict(state_dict)
+
+
+def _as_one_state(manager: Manager) -> Manager:
+    """Combine all registered callbacks into the one pair that local training sends to a joiner."""
+    state = state_of(manager)
+    names = [name for name in state.names if name != "ftkit"]
+    if names not in ([], ["user"]) and not state.objects.by_name:
+        parts = {name: part for name in names if (part := state.take(name))}
+
+        def load(saved: Any) -> None:
+            for name, (load_part, _) in parts.items():
+                load_part(saved[name])
+
+        state.register("user", load, lambda: {name: save() for name, (_, save) in parts.items()})
+    return manager
+
+
+class DiLoCo(diloco.DiLoCo):
+    """DiLoCo with torchft's merge, which drops the updates that a replica makes during a round."""
+
+    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
+        super().__init__(_as_one_state(manager), *first, **{"keep_overlap": False} | given)
+
+
+class LocalSGD(local_sgd.LocalSGD):
+    """LocalSGD for a manager with any number of state callbacks."""
+
+    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
+        super().__init__(_as_one_state(manager), *first, **given)
+
+
+_REPLACED = {
+    "DiLoCo": DiLoCo,
+    "LighthouseServer": LighthouseServer,
+    "LocalSGD": LocalSGD,
+    "Manager": Manager,
+    "Optimizer": Optimizer,
+    "OptimizerWrapper": Optimizer,
+    "ProcessGroup": groups.ProcessGroup,
+    "ProcessGroupBabyGloo": groups.ProcessGroupGloo,
+    "ProcessGroupBabyNCCL": groups.ProcessGroupNCCL,
+    "ProcessGroupGloo": groups.ProcessGroupGloo,
+    "ProcessGroupNCCL": groups.ProcessGroupNCCL,
+    "ProcessGroupWrapper": groups.ProcessGroupWrapper,
+    "ReconfigureOptions": groups.ReconfigureOptions,
+    "create_store_client": groups.create_store_client,
+    "reconfigure_with_store": groups.reconfigure_with_store,
+}
+
+
+def replace_torchft() -> None:
+    """Put torchft's package and its submodules into `sys.modules`."""
+    names = {name: getattr(ftkit.torchft, name) for name in ftkit.torchft.__all__} | _REPLACED
+    for path in ("torchft", *(f"torchft.{name}" for name in ftkit.torchft.MODULES)):
+        module = sys.modules[path] = module_from_spec(ModuleSpec(path, None, is_package=True))
+        vars(module).update(names, __getattr__=ftkit.torchft.__getattr__)
+        parent, _, name = path.rpartition(".")
+        if parent:
+            setattr(sys.modules[parent], name, module)
