@@ -277,10 +277,11 @@ def _placement(args: argparse.Namespace, environ: Mapping[str, str], in_place: b
     has_rank = args.is_dynamic or args.node_rank is not None
     find = partial(find_placement, nodes=nodes, restarts=in_place, has_rank=has_rank)
     # The tasks of an array are a sweep, as under torchrun, unless the command says that they belong together.
-    alone = find({k: v for k, v in cleaned(environ).items() if not k.startswith("SLURM_ARRAY_")})
+    single = find({k: v for k, v in cleaned(environ).items() if not k.startswith("SLURM_ARRAY_")})
     names_job = _sets_etcd(args) or _is_given(args, "job")
-    is_sweep = not (names_job or alone.has_spares) and _is_whole_job(args, alone)
-    return alone if is_sweep else find(cleaned(environ))
+    needs_no_etcd = read_bool(given("alone", vars(args)) or 0)
+    is_sweep = not (names_job or needs_no_etcd or single.has_spares) and _is_whole_job(args, single)
+    return single if is_sweep else find(cleaned(environ))
 
 
 def _is_whole_job(args: argparse.Namespace, place: Placement) -> bool:
