@@ -154,10 +154,12 @@ def _can_fork(call: dict) -> bool:
 def _execute(process: subprocess.Popen, arguments: tuple, choose_server, *, is_trainer: bool = False) -> None:
     """Replace the method of `Popen` that forks and calls `exec`, after the pipes have been created."""
     call = inspect.signature(_execute_cold).bind(process, *arguments).arguments
-    namespace = None
+    namespace = host = None
     if isinstance(call["args"], list) and call["args"][:3] == ["ip", "netns", "exec"]:
         namespace, *call["args"] = call["args"][3:]
     match call["args"]:
+        case ["nsenter", "--net", "--mount", "--uts", str(target), *rest]:
+            host, call["args"] = target.removeprefix("--target="), rest
         case ["env", str(variable), *rest] if variable.startswith(f"{_MMAP_THRESHOLD}="):
             call.update(args=rest, env={**call["env"], _MMAP_THRESHOLD: variable.partition("=")[2]})
     if not _can_fork(call) or not (server := choose_server(command := [*map(str, call["args"])])):
@@ -169,6 +171,7 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server, *, is_t
         },
         "cwd": str(Path(call["cwd"] or ".").resolve(strict=True)),
         "namespace": namespace,
+        "host": host,
         "new_session": call["start_new_session"],
         "die_with_parent": call["preexec_fn"] is not None,
         "is_trainer": is_trainer,
@@ -288,8 +291,10 @@ def _serve(connection: socket.socket) -> list[str]:
 def _become(request: dict, streams: list[int], connection: socket.socket) -> list[str]:
     """Give this process the state that `exec` would have given it, and report its pid."""
     command = request["command"]
-    if request["namespace"]:  # first, because the server of a launcher must be on the launcher's host
-        with open(f"/run/netns/{request['namespace']}", "rb") as namespace:
+    spaces = [f"/proc/{request['host']}/ns/{kind}" for kind in ("net", "uts", "mnt") if request["host"]]
+    spaces += [f"/run/netns/{request['namespace']}"] if request["namespace"] else []
+    for path in spaces:  # first, because the server of a launcher must be on the launcher's host
+        with open(path, "rb") as namespace:
             assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     if is_launcher := any(word.endswith(LAUNCHERS) for word in command[1:3]):
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
