@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import heapq
+import logging
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,6 +25,8 @@ from ftkit.data.streamed import iterate
 from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.data.undo import undone
 from ftkit.data.verdict import Reading
+
+logger = logging.getLogger(__name__)
 
 BATCHES = 3
 """How many batches a reading loads."""
@@ -62,6 +65,7 @@ def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:
                 return _read_indexed(loader, loads=loads)
             return Reading(fields_of(islice(iterate(loader), BATCHES)), length_of(loader))
     except Exception:  # The script may complete its loader later, for example with `set_epoch`.
+        logger.info("a trial reading of a loader has failed, so its real batches decide", exc_info=True)
         return Reading(has_failed=True)
 
 
@@ -82,9 +86,12 @@ def _read_indexed(loader: Any, *, loads: bool) -> Reading:
     size = length_of(loader.dataset) or 0
     num_needed = round(size / count) if count else 0
     chosen = [batches[0], batches[len(batches) // 2], batches[-1]]
+    errors: list[str] = []
+    fields = fields_of(_load(loader, chosen, errors) if loads else chosen)
     return Reading(
-        fields_of(_load(loader, chosen) if loads else chosen),
+        fields,
         length,
+        error=errors[0] if errors and not fields else "",
         order=1 + zlib.crc32(ascii(indices).encode()),
         lowest=frozenset(heapq.nsmallest(_LOWEST, {index for index in indices if isinstance(index, int)})),
         num_needed=num_needed if abs(size - num_needed * count) < num_needed * batch_size else 0,
@@ -103,14 +110,17 @@ def _with_sampler(loader: Any, sampler: Iterable[Any]) -> Any:
     )
 
 
-def _load(loader: Any, chosen: list[Any]) -> Iterator[Any]:
-    """Load these batches of indices."""
+def _load(loader: Any, chosen: list[Any], errors: list[str]) -> Iterator[Any]:
+    """Load these batches of indices. For one that fails, add the exception's last line to `errors`."""
     prefetcher = Prefetcher(_with_sampler(loader, chosen))
     left: deque[tuple[object, Any]] = deque(enumerate(chosen))
     try:
         while left:
-            with suppress(Exception):  # The script may skip a damaged sample.
+            try:
                 yield prefetcher.get(left[0][0], lambda: iter([*left]), torch.get_rng_state)
+            except Exception as error:  # The script may skip a damaged sample.
+                logger.info("a trial reading of a loader could not load a batch", exc_info=True)
+                errors.append(f"{type(error).__name__}: {error}".strip().splitlines()[-1])
             left.popleft()
     finally:
         prefetcher.close()

@@ -1,18 +1,20 @@
 """Undo a trial reading of a loader, and recognize the loaders for which that is impossible.
 
-A reading may change the loader's objects, and the variables that their functions use. Effects on files, on
-other processes and on the global variables of installed packages stay.
+A reading may change the loader's objects, and the variables that their functions use. Effects on files and on
+other processes stay. The variables of installed packages are never rewritten, so a stream or a sampler that
+may keep its position in them is not read for a trial.
 """
 
 from __future__ import annotations
 
 import copy
 import dis
+import logging
 import sysconfig
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import CodeType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -31,13 +33,34 @@ _RUNNING = ("queue", "threading", "socket", "multiprocessing.queues", "multiproc
 """The modules whose objects deliver each item only once."""
 _ARRAYS = (np.ndarray, torch.Tensor)
 _PYTHON = (sysconfig.get_path("stdlib"), "<frozen")
+_KNOWN = ("ftkit", "torch", "torchdata", "numpy", "datasets", "webdataset")
+"""The packages that keep no position in their own variables."""
+_CONSTANT = (
+    tuple,
+    frozenset,
+    type(None),
+    logging.Logger,
+    FunctionType,
+    BuiltinFunctionType,
+    ModuleType,
+    type,
+    int,
+    float,
+    str,
+    bytes,
+)
 
 
-def _is_of_script(function: object) -> bool:
-    if type(function) is not FunctionType or str(function.__module__).startswith("ftkit."):
+def _is_foreign(function: object) -> bool:
+    """Return whether this is a function of the script, or of a package about which nothing is known."""
+    if type(function) is not FunctionType or str(function.__module__).partition(".")[0] in _KNOWN:
         return False
     path = function.__code__.co_filename
-    return not (path.startswith(_PYTHON) or "-packages/" in path)
+    return "-packages/" in path or not path.startswith(_PYTHON)
+
+
+def _is_of_script(function: Any) -> bool:
+    return _is_foreign(function) and "-packages/" not in function.__code__.co_filename
 
 
 def _names(code: CodeType, operation: str) -> Iterator[str]:
@@ -53,10 +76,10 @@ def _cells(function: FunctionType) -> dict[str, Any]:
     return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
 
 
-def _held(holder: Any) -> Iterator[tuple[object, Any]]:
-    """Yield the outer variables of a function, or the members of an object and the script's methods of it."""
+def _held(holder: Any, follows: Callable[[Any], bool] = _is_of_script) -> Iterator[tuple[object, Any]]:
+    """Yield the outer variables of a function, or an object's members and the methods that it `follows`."""
     if type(holder) is FunctionType:
-        if _is_of_script(holder):
+        if follows(holder):
             yield from (
                 (name, holder.__globals__.get(name)) for name in _names(holder.__code__, "LOAD_GLOBAL")
             )
@@ -66,7 +89,7 @@ def _held(holder: Any) -> Iterator[tuple[object, Any]]:
     elif type(holder).__module__ != "logging":
         yield from members(holder)
         attributes = attributes_of(holder, with_class=True).items()
-        yield from ((name, one) for name, one in attributes if name != "__init__" and _is_of_script(one))
+        yield from ((name, one) for name, one in attributes if name != "__init__" and follows(one))
 
 
 def _changeable(part: Any) -> list[Any]:
@@ -91,6 +114,15 @@ def _cannot_copy(value: Any) -> bool:
     )
 
 
+def _has_installed_state(part: Any) -> bool:
+    """Return whether this is an installed function that assigns outer variables, or may change them."""
+    if not _is_foreign(part) or _is_of_script(part):
+        return False
+    code = part.__code__
+    assigned = {*_names(code, "STORE_GLOBAL"), *(_cells(part).keys() & _names(code, "STORE_DEREF"))}
+    return bool(assigned) or not all(isinstance(one, _CONSTANT) for _, one in _held(part, _is_foreign))
+
+
 def can_repeat(loader: Any) -> bool:
     """Return whether a loader holds nothing that a reading would use up, such as a generator or a file."""
     stream, indexed = loader, None
@@ -102,7 +134,8 @@ def can_repeat(loader: Any) -> bool:
         type(part).__module__ in _RUNNING
         or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
         or any(one is not indexed and _cannot_copy(one) for one in _changeable(part))
-        for _, part in walk({"": stream}, lambda holder: () if holder is indexed else _held(holder))
+        or _has_installed_state(part)
+        for _, part in walk({"": stream}, lambda one: () if one is indexed else _held(one, _is_foreign))
     )
 
 

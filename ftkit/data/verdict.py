@@ -44,6 +44,8 @@ class Reading(msgspec.Struct, frozen=True):
     num_needed: int = 0
     """How many such samplers have as many indices as the dataset has samples, or 0 if no number does."""
     has_failed: bool = False
+    error: str = ""
+    """The first exception that loading has raised, if no values were read."""
 
 
 _SAME = "the ranks read the same batches"
@@ -69,7 +71,8 @@ def judge(read: Callable[[bool], Sequence[Reading]]) -> Verdict | None:
             )
         return Verdict(Kind.SHARES, "the ranks' samplers yield different indices")
     if not all(one.fields for one in seeded):
-        return Verdict(Kind.UNKNOWN, "no values of its batches could be loaded and compared")
+        causes = (f"loading its batches has raised {one.error}" for one in seeded if one.error)
+        return Verdict(Kind.UNKNOWN, next(causes, "no values of its batches could be loaded and compared"))
     if any(one.fields != seeded[0].fields for one in seeded):
         verdict = _judge_samples(seeded, read(True))
         if verdict.kind is not Kind.COMMON:

@@ -1,5 +1,6 @@
 """Readings of real loaders give the right verdict where the wrong one is tempting, and leave no trace."""
 
+import logging
 import random
 
 import numpy as np
@@ -160,6 +161,52 @@ def test_an_iterator_in_an_outer_variable_is_not_read_for_a_trial():
     assert undo.can_repeat(Calling(lambda: items))
     assert not undo.can_repeat(Calling(lambda: iterator))
     assert not undo.can_repeat(Calling(lambda: (next(SOURCE) for _ in items)))
+
+
+INSTALLED = {
+    "a global number": "at = 0\ndef take():\n    global at\n    at += 1\n    return at - 1",
+    "a global list": "left = [*range(99)]\ndef take():\n    return left.pop(0)",
+    "a global iterator": "source = iter(range(99))\ndef take():\n    return next(source)",
+    "a closure": "def make(n):\n def f():\n  nonlocal n\n  n += 1\n  return n\n return f\ntake = make(-1)",
+    "a helper's global": "left = [*range(99)]\npop = lambda: left.pop(0)\ntake = lambda: pop()",
+}
+STREAM = """
+class Stream(IterableDataset):
+    def __iter__(self):
+        return (take() for _ in range(SIZE))
+"""
+
+
+def stream_in(folder, source):
+    scope = {"__name__": "reader", "IterableDataset": IterableDataset, "SIZE": SIZE}
+    exec(compile(source + STREAM, f"{folder}/reader.py", "exec"), scope)
+    return DataLoader(scope["Stream"](), 4)
+
+
+@pytest.mark.parametrize("folder", ["/project", "/venv/lib/site-packages", "/usr/lib/python3/dist-packages"])
+@pytest.mark.parametrize("position", INSTALLED)
+def test_no_trial_uses_up_a_streams_first_samples_wherever_it_is_installed(position, folder):
+    loader = stream_in(folder, INSTALLED[position])
+    if undo.can_repeat(loader):
+        assert probe.read(loader, is_seeded=True).fields
+    assert next(iter(loader)).tolist() == [0, 1, 2, 3]
+
+
+def test_an_installed_stream_without_outer_state_is_still_read_for_a_trial():
+    source = "import random\ndef take():\n    return random.randrange(SIZE)"
+    assert undo.can_repeat(stream_in("/venv/lib/site-packages", source))
+
+
+@pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_the_verdict_names_the_exception_of_a_dataset_that_cannot_be_loaded(num_workers, tmp_path, caplog):
+    """The error would otherwise only ask for `divided`, and hide a wrong path."""
+    dataset = Computed(lambda _: (tmp_path / "absent.jpg").read_bytes())
+    with caplog.at_level(logging.INFO, "ftkit"):
+        verdict = verdict_on(lambda _: DataLoader(dataset, 4, num_workers=num_workers))
+    assert verdict.kind is UNKNOWN
+    assert "FileNotFoundError" in verdict.evidence
+    assert "absent.jpg" in verdict.evidence
+    assert "absent.jpg" in caplog.text
 
 
 def test_an_array_that_is_too_large_to_copy_prevents_a_trial(monkeypatch):
