@@ -43,8 +43,8 @@ def record(fingerprint: Fingerprint, position: int, batch: object, samples: obje
     fields = fingerprint[position] = {}
     with suppress(RuntimeError, TypeError):  # Sparse and nested tensors cannot be flattened.
         for name, values in chain(
-            islice(_fields(batch, "batch", _DEPTH), _FIELDS),
-            islice(_fields(samples, DATASET, _DEPTH), _FIELDS),
+            islice(sampled_fields(batch, "batch", _DEPTH), _FIELDS),
+            islice(sampled_fields(samples, DATASET, _DEPTH), _FIELDS),
         ):
             key = name + FLOATS * any(isinstance(value, float | complex) for value in values)
             fields[key] = bytes(zlib.crc32(ascii(value).encode()) % 256 for value in values)
@@ -52,18 +52,21 @@ def record(fingerprint: Fingerprint, position: int, batch: object, samples: obje
         del fingerprint[min(fingerprint)]
 
 
-def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, list[object]]]:
+def sampled_fields(
+    value: Any, name: str, depth: int, most: int = _VALUES
+) -> Iterator[tuple[str, list[object]]]:
+    """Yield the name of each field of a batch, with up to `most` of its values."""
     if isinstance(value, torch.Tensor | np.ndarray | np.generic):
         flat = value.reshape(-1)
-        value = flat[:: len(flat) // _VALUES | 1].tolist()  # An odd stride reaches all columns.
-    items = value[:_VALUES] if isinstance(value, list | tuple) else [value]
+        value = flat[:: len(flat) // most | 1].tolist()  # An odd stride reaches all columns.
+    items = value[:most] if isinstance(value, list | tuple) else [value]
     if items and all(isinstance(item, int | float | complex | str | bytes | np.generic) for item in items):
         yield name, [item.item() if isinstance(item, np.generic) else item for item in items]
     elif depth:
         parts = dict(enumerate(items)) if isinstance(value, list | tuple) else value
         parts = parts if isinstance(parts, Mapping) else getattr(value, "__dict__", {})
         for key in sorted(parts, key=str):
-            yield from _fields(parts[key], f"{name}[{key!r}]", depth - 1)
+            yield from sampled_fields(parts[key], f"{name}[{key!r}]", depth - 1, most)
 
 
 def differing_parts(scores: Mapping[str, float]) -> list[str]:

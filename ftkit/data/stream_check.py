@@ -9,12 +9,15 @@ from __future__ import annotations
 import logging
 import re
 import zlib
+from contextlib import suppress
 
 import msgspec
 
+from ftkit.data.fingerprints import sampled_fields
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.errors import JobMismatch
-from ftkit.manager import Manager, loader_interface
+from ftkit.manager import Manager
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -29,8 +32,17 @@ _DOUBT = (
 
 
 def hash_of(batch: object) -> int:
-    """Return a positive hash of a batch, which ignores the last digits and the middle of a large tensor."""
-    # The text covers strings too. Addresses, devices and the order of keys differ between processes.
+    """Return a positive hash of up to 1,024 values of each field. Floats count with four digits."""
+    found = 0
+    with suppress(RuntimeError, TypeError):  # Sparse and nested tensors cannot be flattened.
+        for name, values in sampled_fields(batch, "batch", depth=6, most=1024):
+            texts = [f"{one:.4g}" if isinstance(one, float) else one for one in values]
+            found = zlib.crc32(ascii((name, texts)).encode(), found)
+    return 1 + found
+
+
+def _hash_of_words(batch: object) -> int:
+    """Return the hash that releases up to 0.6.0 have stored. It ignores signs and the order of the values."""
     words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(batch)))
     return 1 + zlib.crc32(ascii(sorted(words)).encode())
 
@@ -43,6 +55,8 @@ class _Mark(msgspec.Struct, frozen=True):
     is_reproducible: bool
     """Whether several replicas have read the same first batch."""
     is_resumed: bool = False
+    has_values: bool = False
+    """Whether `hash` comes from `hash_of`, and not from `_hash_of_words`."""
 
 
 class StreamCheck:
@@ -58,7 +72,8 @@ class StreamCheck:
         mark = self._received if epoch is None else None
         if isinstance(epoch, StreamedEpoch) and (ahead := epoch.ahead()):
             is_known = is_reproducible or (self._received is not None and self._received.is_reproducible)
-            mark = _Mark(ahead[0], hash_of(ahead[1]), "" if is_shared else self._manager.replica_id, is_known)
+            reader = "" if is_shared else self._manager.replica_id
+            mark = _Mark(ahead[0], hash_of(ahead[1]), reader, is_known, has_values=True)
         return msgspec.json.encode(mark).decode()
 
     def load(self, saved: str | None, *, is_resume: bool) -> None:
@@ -82,11 +97,11 @@ class StreamCheck:
             return
         self._received = msgspec.structs.replace(mark, is_resumed=False)
         total = epoch.length(mark.position + 1)
-        if (total is None or total > mark.position) and hash_of(epoch.get(mark.position, 1)) == mark.hash:
+        hashed = hash_of if mark.has_values else _hash_of_words
+        if (total is None or total > mark.position) and hashed(epoch.get(mark.position, 1)) == mark.hash:
             return
         is_certain = is_strict and mark.is_reproducible
         text = _CHANGED.format(name=self._name, position=mark.position, doubt="" if is_certain else _DOUBT)
         if is_certain:
             raise JobMismatch(text)
-        logger.warning("%s", text)
-        loader_interface(self._manager).log_event("changed data", text)
+        logger.warning(AboutResult(text))
