@@ -275,6 +275,11 @@ class Batches(LoaderProxy):
         if self._loop == self._place.loop and self._ledger.after is None:
             self._epochs.restart(self._loop + 1)
 
+    def carry_over(self) -> None:
+        """Let the next loop begin with the batches of a failed step that had drawn the end of this one."""
+        if self._loop is not None and self._place.loop <= self._loop < self._ledger.reached.loop:
+            self._next_loop, self._loop = self._loop + 1, None
+
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
 

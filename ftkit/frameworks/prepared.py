@@ -38,13 +38,14 @@ from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.optimizer_state import is_zero
+from ftkit.telemetry.audible import AboutResult
 
-_UNCOUNTED_OVERRUN = (
+_UNCOUNTED_OVERRUN = AboutResult(
     "this epoch takes more steps than the planned %d, because replicas are or were absent. Outside of "
     "epochs(), ftkit does not know where the plan ends, so a scheduler may pass that end. Set "
     "planned_epochs=True (--planned-epochs) to end each epoch after len(loader) steps"
 )
-_NO_LENGTH = (
+_NO_LENGTH = AboutResult(
     "replicas are absent, so this epoch takes more steps than planned. The loader has no length, so ftkit "
     "cannot hold a scheduler at the end of its plan. If it steps with each batch, limit the loop with "
     "manager.steps(n), or make the schedule constant after its end"
@@ -57,7 +58,7 @@ _OTHER_EPOCH = (
     "the script trains on a loader that it has prepared after the job began, but not in this epoch, so a "
     "restarted replica would not have it. Prepare the loader before the loop, or in each epoch of epochs()"
 )
-_WHOLE_LENGTH = (
+_WHOLE_LENGTH = AboutResult(
     "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
     "If the schedule depends on that length, read it right after preparing the loader"
 )
@@ -375,6 +376,7 @@ class PreparedLoader(LoaderProxy):
                 registers=not runtime.joined,
             )
             prepared.manager.on_commit(self._note_commit)
+            prepared.manager.on_abort(self._note_abort)
         self._source = _TrainingBatches(prepared, self._batches, name, features)
         self._loader = real_loader(self._batches)
         redirect_state(loader, self._batches, runtime.in_state_callback)
@@ -385,6 +387,8 @@ class PreparedLoader(LoaderProxy):
         """The attempt at a step in which an iteration outside of ftkit's loops has drawn its first batch."""
         self._is_open = self._was_left = False
         """Whether a training loop over this loader is running, and whether the script has left it early."""
+        self._has_left_step_open = False
+        """Whether the latest training loop has ended after a backward pass whose step has not failed yet."""
         self._has_trained = self._has_ever_evaluated = False
         self._has_evaluated = False
         """Whether the latest pass yielded all batches, or is doing so."""
@@ -419,6 +423,12 @@ class PreparedLoader(LoaderProxy):
                 self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
             self._loops.script.commit_last_batch(self._source.name)
+
+    def _note_abort(self) -> None:
+        """Keep the batches of a step that has failed after the data loop, which cannot yield them again."""
+        if self._loops.script.is_in_epoch and not self._is_open and self._has_left_step_open:
+            self._batches.carry_over()
+        self._has_left_step_open = False
 
     def _end_epoch(self) -> None:
         if self._was_left:
@@ -503,6 +513,7 @@ class PreparedLoader(LoaderProxy):
             raise
         finally:
             self._is_open &= number != self._num_iterations
+            self._has_left_step_open = passes_of(self._prepared.manager).num_begun > 0
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""
