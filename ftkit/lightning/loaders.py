@@ -6,19 +6,22 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
 from torch.utils.data import DistributedSampler
 
 from ftkit.data.batches import Batches
-from ftkit.data.proxy import length_of
+from ftkit.data.proxy import length_of, patched
 from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, loops_of, state_of
+from ftkit.runtime.process_changes import Patch
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +58,8 @@ class TrainingLoaders:
         A loader without a length has the value infinity.
         """
         self._next = 0
+        self.planned_batches: int | None = None
+        """What `num_training_batches` would be with the expected replicas, if ftkit has changed it."""
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
         if trainer.lightning_module.automatic_optimization:
             loops_of(manager).pace.declare(Rest.STEPPED)
@@ -67,6 +72,7 @@ class TrainingLoaders:
         Lightning passes the loaders to `process` one by one. This method resets the loader index to 0.
         """
         self._next = 0
+        self.planned_batches = None
 
     def process(self, loader: Any) -> Batches:
         """Wrap the next training loader in a proxy that yields this replica's batches."""
@@ -155,6 +161,8 @@ class TrainingLoaders:
         trainer = self._trainer
         set_num_batches(trainer, remaining, planned)
         if planned < math.inf:
+            limit = trainer.limit_train_batches
+            self.planned_batches = int(min(planned, limit) if isinstance(limit, int) else planned * limit)
             number = trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
             later = trainer.max_epochs - trainer.current_epoch - 1 if trainer.max_epochs > 0 else None
             is_last = number >= trainer.num_training_batches
@@ -169,9 +177,31 @@ class TrainingLoaders:
 
         The script may use the same `CombinedLoader` in another fit.
         """
+        if self.planned_batches is not None:
+            self._trainer.fit_loop.max_batches = self.planned_batches
+        self.planned_batches = None
         combined = inside.combined_loader(self._trainer)
         if combined is not None and len(combined.flattened) == len(self._sources):
             combined.flattened = list(self._sources)
+
+
+def plan_estimate(trainer: Any, opened: ExitStack) -> None:
+    """Let `estimated_stepping_batches` assume the expected replicas until `opened` is closed.
+
+    Lightning computes that number from the running epoch's length, which grows while a replica is absent.
+    """
+
+    def wrap(original: property) -> property:
+        def estimate(asking: Any) -> Any:
+            planned = trainer.strategy.loaders.planned_batches if asking is trainer else None
+            with nullcontext() if planned is None else patched(trainer.fit_loop, max_batches=planned):
+                return original.__get__(asking)
+
+        return original.getter(estimate)
+
+    name = "estimated_stepping_batches"
+    owners = [base for base in type(trainer).__mro__ if name in vars(base)]
+    Patch(owners[-1], name, wrap).hold(opened)
 
 
 def whole(trainer: Any, loader: Any) -> Any:
@@ -184,9 +214,11 @@ def whole(trainer: Any, loader: Any) -> Any:
         return loader
     if type(sampler) is not DistributedSampler:
         logger.warning(
-            "the sampler %s gives each replica only a part of the evaluation data, so metrics may be wrong: "
-            "ftkit combines evaluation results only by averaging values logged with sync_dist=True. Use a "
-            "sampler over the whole dataset",
+            AboutResult(
+                "the sampler %s gives each replica only a part of the evaluation data, so metrics may be "
+                "wrong: ftkit combines evaluation results only by averaging values logged with "
+                "sync_dist=True. Use a sampler over the whole dataset"
+            ),
             type(sampler).__name__,
         )
         return loader

@@ -19,7 +19,7 @@ from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.collectives import Collectives
-from ftkit.lightning.loaders import TrainingLoaders, whole
+from ftkit.lightning.loaders import TrainingLoaders, plan_estimate, whole
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import check_converted, check_trainer
@@ -147,6 +147,7 @@ class ReplicaStrategy(Steps, Collectives):
         )
         self._until_teardown.enter_context(hooks)
         self._until_teardown.callback(self.loaders.release)
+        plan_estimate(trainer, self._until_teardown)
         self._until_teardown.callback(self.batch_hooks.clear)
         head = partial(self._shared.run_head, trainer.fit_loop.on_advance_start)
         batches = partial(self._run_batches, trainer.fit_loop.advance)
