@@ -94,6 +94,8 @@ def injected(history: History) -> list[Injected]:
             found.append(
                 Injected(line, (kind,), ("total loss",) * is_last + ("excluded",) * (kind == "keeper"))
             )
+        elif line.kind == "SIGTERM" and any((f.kind, f.pid) == ("hang", line.pid) for f in history.faults):
+            found.append(Injected(line, (), ("left",)))  # The row of the hang mentions the request.
         elif line.kind == "SIGSTOP":
             ends = (f.monotonic for f in history.faults[at:] if (f.kind, f.pid) == ("SIGCONT", line.pid))
             kinds = ("frozen",) if True in hit else ("frozen", "keeper")

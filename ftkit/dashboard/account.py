@@ -10,6 +10,7 @@ explanation. Likewise, the loss of all replicas shows as a quorum in which no me
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property
@@ -35,6 +36,8 @@ _EXCEPTIONS = {
 """The remark on each further kind of failure that is listed as an `exception`."""
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
+_NO_STATUS = re.compile(r"^((?:rank \d+: )?)ended$")
+"""What a keeper writes if it could not read a process's exit status."""
 _TOGETHER_S = 3.0
 """Trouble with etcd that begins within this many seconds on several replicas is one fault."""
 _EXPLAINS_S = 60.0
@@ -111,6 +114,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[Host]
     """The hosts with faults, beginning with the one that has most."""
     warnings: Sequence[str]
+    """The problems with the log itself, and then each of the trainers' warnings about the result."""
 
 
 def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
@@ -119,6 +123,7 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     for event in events:
         story.read(event)
     story.add_health_checks()
+    story.merge_hung_departures()
     found = sorted(story.faults, key=lambda fault: fault.time)
     costs = defaultdict[str, list[float]](list)
     for fault in found:
@@ -141,7 +146,7 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
         skipped=[note for note in story.notes.values() if note.kind == "skipped"],
         notes=[note for note in story.notes.values() if note.kind != "skipped"],
         hosts=sorted(hosts, key=lambda host: -host.num_faults),
-        warnings=warnings,
+        warnings=[*warnings, *dict.fromkeys(event.text for event in events if event.kind == "warning")],
     )
 
 
@@ -207,6 +212,8 @@ class _Story:
     def read(self, event: Event) -> None:
         """Take the next event."""
         kind, who = event.kind, (event.replica, event.incarnation)
+        if event.step == 0 and kind in (*_TROUBLES, "exit", "left", "verdict") and self._has_steps():
+            event = msgspec.structs.replace(event, step=None)  # A keeper writes 0 if it knows no step.
         if event.totals is not None:
             self.costs.read(event.totals)
             self.step, self._alive_at, self._has_trained = self.costs.step, event.time, True
@@ -223,10 +230,23 @@ class _Story:
             self._recover(event)
         elif kind == "finished":
             self._finished, self.step = Finished(version=Version(0, event.step or 0)), event.step
-        elif kind not in ("ended", "trimmed", "nodes", "health"):
+        elif kind not in ("ended", "trimmed", "nodes", "health", "warning"):
             text = f"{event.host}: {event.text}" if kind == "retired" else event.text
             self.notes.setdefault((kind, event.step, text), Note(event.time, kind, event.step, text))
             self._non_finite_at = event.step if kind == "non-finite" else self._non_finite_at
+
+    def _has_steps(self) -> bool:
+        """Return whether the job is known to have trained since it has last started."""
+        return bool(self.quorum.step or (self._has_trained and self.step))
+
+    def merge_hung_departures(self) -> None:
+        """Turn a departure into a remark if the replica hung, so that it has only announced its leave."""
+        for who, departure in self._departures.items():
+            fault = self._failures.get(who) or (self._open.get(who) if departure.failure is None else None)
+            if fault is not None and fault.kind == "hang":
+                self.faults.remove(departure)
+                fault.cost_s += departure.cost_s
+                fault.remarks.append("it was asked to leave, but did not exit")
 
     def add_health_checks(self) -> None:
         """Add each failed health check to the fault that it has confirmed, or as a fault without a cost."""
@@ -303,6 +323,7 @@ class _Story:
         if best.kind == "verdict" or (fault.failure is None and fault.kind != "frozen"):
             fault.host, fault.rank, fault.failure = best.host, failure.rank, best.failure
         fault.cause = "it was asked to leave" if has_left else best.text.removeprefix("gave up: ")
+        fault.cause = _NO_STATUS.sub(r"\1its process has ended for an unknown reason", fault.cause)
         own = failure_of(event.failure, event.text)
         if own.kind is failure.kind and failure.rank in (None, own.rank):
             fault.error = max(fault.error, event.error, key=len)  # Only the keeper knows the line of code.

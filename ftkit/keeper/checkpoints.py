@@ -109,8 +109,9 @@ class CheckpointStatus:
             self._has_warned = True
             logger.warning(
                 "ALL TRAINING STATE IS LOST: job %r had reached at least step %d, but no replica with its "
-                "state is left, so training starts again at step 0. Set checkpoint_dir (FTKIT_CHECKPOINT_DIR "
-                "or `ftkit launch --checkpoint-dir`) to resume from a checkpoint instead",
+                "state is left, so training continues at step 0 from what the script has built or loaded. "
+                "Set checkpoint_dir (FTKIT_CHECKPOINT_DIR or `ftkit launch --checkpoint-dir`) to resume from "
+                "a checkpoint instead",
                 self._job,
                 step,
             )

@@ -92,6 +92,7 @@ class Recorder:
         """The group's host, or "" if it has several."""
         self._errors: dict[int | None, str] = {}
         """The last line of each rank's traceback. The key None has the first of them."""
+        self._warnings: set[str] = set()
         self._trouble = self._failure = ""
         self._lasting: dict[type, bool] = {}
         """Whether the last `Frozen` and the last `Silence` were on."""
@@ -162,6 +163,10 @@ class Recorder:
         if note.kind == "error":
             self._errors[rank] = note.text
             self._errors.setdefault(None, note.text)
+        elif note.kind == "warning":
+            if note.text not in self._warnings:  # All ranks of a group send most warnings.
+                self._warnings.add(note.text)
+                self._add_own(note.kind, note.text, at=note.time, step=note.step)
         elif note.replica == self._settings.replica_id:
             self._add_own(note.kind, note.text, at=note.time, step=note.step)
         else:
@@ -308,7 +313,8 @@ class Recorder:
         if failure.kind is Kind.LEFT:
             kind = "finished" if finished else "left" if asked else "ended"
         error = self._errors.get(failure.rank, "")
-        self._add_own(kind, event.how, failure, step=event.version.step, error=error)
+        # A replica that was excluded or was rehearsing reports no version, although it may have trained.
+        self._add_own(kind, event.how, failure, step=event.version.step or self._step or 0, error=error)
         self._has_exited = True
         self._copies_at_close = self._uses_directory and failure.kind is Kind.LEFT  # No keeper may follow.
         if len(self._seen.members) <= 2:  # The log stays bounded even if no quorum ever forms.

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Abort, Departed, Quorum, QuorumMember, Record, Version
 from ftkit.dashboard.account import account
 from ftkit.dashboard.timeline import Timeline
@@ -209,3 +210,45 @@ def test_only_the_events_of_a_graceful_exit_are_marked_as_harmless(how: str) -> 
         *timeline.changed(f"{P}abort", msgspec.json.encode(Abort(epoch=1, by="a", why=f"a: {how}"))),
     ]
     assert [moment.graceful for moment in moments] == [how == "left"] * 3
+
+
+def test_an_unknown_step_and_cause_are_shown_as_unknown() -> None:
+    """A keeper that has just replaced another one knows neither, and writes step 0 and "ended"."""
+    (fault,) = told(own(11, "exit", "b1", "rank 1: ended", step=0)).faults
+    assert (fault.step, fault.cause) == (None, "rank 1: its process has ended for an unknown reason")
+
+
+def test_a_known_step_wins_over_another_reports_step_0() -> None:
+    (fault,) = told(
+        own(11, "exit", "b1", "SIGKILL", step=0), own(11.1, "exit", "b1", "SIGKILL", step=10)
+    ).faults
+    assert fault.step == 10
+
+
+def test_a_crash_in_the_first_step_stays_at_step_0() -> None:
+    (fault,) = account([quorum(0, 1, "a1 b1", None), own(1, "exit", "b1", "SIGKILL", step=0)]).faults
+    assert fault.step == 0
+
+
+@pytest.mark.parametrize("hangs_at", [11, 13])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_hung_replica_that_is_asked_to_leave_has_not_left(hangs_at: int, is_killed: bool) -> None:
+    """Its watchdog announces the leave at once, while the script stays in its loader."""
+    end = [own(626, "exit", "b1", "hung: no progress for 615 s", step=10)] * is_killed
+    found = told(own(hangs_at, "hang", "b1", "hangs", step=10), own(12, "left", "b1"), *end)
+    assert not found.departures
+    assert [(fault.kind, fault.remarks[-1]) for fault in found.faults] == [
+        ("hang", "it was asked to leave, but did not exit")
+    ]
+
+
+def test_a_hung_replica_that_resumes_and_exits_has_left() -> None:
+    goodbye = own(20, "left", "b1", "left", failure=Failure(Kind.LEFT))
+    assert len(told(own(11, "hang", "b1", "hangs"), own(12, "left", "b1"), goodbye).departures) == 1
+
+
+def test_each_warning_about_the_result_is_repeated_once() -> None:
+    found = told(
+        *(own(at, "warning", who, "the same batches", step=at) for at, who in enumerate(["a1", "b1"], 2))
+    )
+    assert (found.warnings, found.notes, found.faults) == (["the same batches"], [], [])
