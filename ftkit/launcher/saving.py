@@ -33,13 +33,11 @@ class Saving:
 
     def after_loss(self) -> str:
         """Return a message that tells the user where training restarts after all replicas have died."""
+        own = "training continues from the state that the script has built or loaded"
         if not self._is_on:
-            return (
-                "a script that loads its own checkpoint resumes from there, and any other script starts from "
-                "scratch. Pass --checkpoint-dir to resume automatically"
-            )
+            return f"{own}. Pass --checkpoint-dir to resume automatically"
         if self._step is None:
-            return "there was no checkpoint yet, so training starts from scratch"
+            return f"ftkit had no checkpoint yet, so {own}"
         return "training resumes from the newest checkpoint, or from a later snapshot"
 
     def at_end(self, step: int, unit: str, *, is_complete: bool) -> list[str]:

@@ -30,15 +30,21 @@ from ftkit.keeper.status_pipe import (
 )
 from ftkit.launcher.outcome import KeeperView, Stage
 from ftkit.launcher.saving import Saving
+from ftkit.telemetry.audible import PREFIX
 
 REPORT_AFTER_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
-UNPORTED_S = 10.0
-"""After how many seconds without a message from any group the launcher asks whether the script is ported."""
+UNPORTED_S = 120.0
+"""After how many seconds without a message from any group the launcher says how a script joins.
+
+It cannot tell an unported script from one that is still importing or loading a model.
+"""
 _UNPORTED = (
-    "no script has joined the job yet. If yours is already training, it does not use ftkit, and each group "
-    "trains a model of its own; see docs/first-script.md"
+    "no script has joined the job yet. The groups train together once their scripts use ftkit.Manager or an "
+    "adapter (docs/first-script.md)"
 )
+_CONNECTING, _CONNECTING_S = "waiting for etcd at ", 10.0
+"""What a keeper says until etcd has admitted it, and how long that may take on a busy machine."""
 LEFT_S = 30.0
 """How many seconds a replica group may take to exit after it has left the job on request.
 
@@ -105,6 +111,12 @@ class StatusTracker:
         """The status of each group by name. Callers must not modify it."""
         self._first_quorum = 0
         self._remarks: set[str] = set()
+        self.warnings: dict[str, None] = {}
+        """The ranks' warnings about the result, which the last lines repeat."""
+        self._quorum: QuorumFormed | None = None
+        """The latest quorum."""
+        self._survivors = ""
+        """The line that says who trains on, if the latest quorum has lost members and has not trained yet."""
         self._totals: Totals | None = None
         """The job's productive and lost time, as most recently reported by an exiting replica group."""
         self._saving = Saving()
@@ -135,6 +147,9 @@ class StatusTracker:
 
     def receive(self, message: KeeperMessage | EtcdProbe | Remark, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
+        if isinstance(message, Remark) and message.text.startswith(PREFIX):
+            self.warnings[message.text] = None
+            return []
         if isinstance(message, Remark):
             is_new = message.text not in self._remarks
             self._remarks.add(message.text)
@@ -183,10 +198,16 @@ class StatusTracker:
         self._first_quorum = self._first_quorum or message.epoch
         if message.epoch > self._first_quorum and group.step is None:
             group.missed = True  # The group joins later than the first quorum.
-        if not first:
-            return []
         more = message.num_members - len(message.members)
         names = ", ".join(message.members) + (f" and {more} more" if more else "")
+        before = self._quorum or message
+        if message.epoch > before.epoch:
+            has_lost = bool(self._survivors) or message.num_members < before.num_members
+            verb = "continues" if message.num_members == 1 else "continue"
+            self._survivors = f"{names} {verb} to train" if has_lost and not group.missed else ""
+        self._quorum = max(before, message, key=lambda quorum: quorum.epoch)
+        if not first:
+            return []
         return [f"quorum {message.epoch} has formed, training begins: {names}"]
 
     def _trains(self, name: str, group: GroupStatus, step: int, now: float) -> list[str]:
@@ -202,7 +223,10 @@ class StatusTracker:
             lines.append(
                 f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
             )
-        return lines if tell else []
+        survivors, self._survivors = self._survivors, ""
+        if tell:
+            return lines
+        return [f"{survivors} at {group.unit} {step}"] if survivors else []
 
     def tick(self, now: float) -> list[str]:
         """Return the lines that tell the user which groups are waiting, and why.
@@ -221,7 +245,8 @@ class StatusTracker:
                 )
             if self._etcd or not group.runs or group.trains or (group.view.joined and not group.why):
                 continue  # An etcd problem has already been reported.
-            if now < max(group.out_since + REPORT_AFTER_S, group.why_since + SETTLED_S):
+            settled_s = _CONNECTING_S if group.why.startswith(_CONNECTING) else SETTLED_S
+            if now < max(group.out_since + REPORT_AFTER_S, group.why_since + settled_s):
                 continue
             if not group.view.joined and group.missed:
                 continue  # The group was restarted, and the user already knows how long its startup takes.

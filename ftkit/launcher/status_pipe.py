@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import threading
+import time
 
 import msgspec
 
@@ -19,7 +21,10 @@ from ftkit.keeper.status_pipe import EtcdProbe, StatusMessage, StatusWriter
 from transport.closing import Closing
 from transport.threads import start_daemon
 
-_PROBE_TIMEOUT_S = 0.5
+_PROBE_TIMEOUT_S = 1.0
+_SILENT_S = 8.0
+"""For how long the probes must time out before the user is told. A busy machine is slow to connect."""
+_TIMEOUT = re.compile(r"timed out|did not answer")
 _RETRY_S = 1.0
 _DECODER: msgspec.json.Decoder[StatusMessage] = msgspec.json.Decoder(StatusMessage)
 
@@ -86,12 +91,14 @@ class StatusReader(Closing):
         from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
         writer = StatusWriter(self.path, "")
+        patient_until = time.monotonic() + _SILENT_S
         with Etcd(etcd_settings(settings, timeout_s=_PROBE_TIMEOUT_S)) as etcd:
             while not self._ended.is_set():
                 try:
                     etcd.get(settings.prefix)
                 except FtkitError as error:
-                    writer.send(EtcdProbe(str(error)))
+                    if time.monotonic() >= patient_until or not _TIMEOUT.search(str(error)):
+                        writer.send(EtcdProbe(str(error)))
                 else:
                     writer.send(EtcdProbe())
                     return

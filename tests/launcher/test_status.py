@@ -158,6 +158,26 @@ def test_a_script_that_never_joins_gets_one_hint_while_it_runs() -> None:
     for name in "ab":
         status.started(name, 0.0)
     assert "may still be importing" in status.tick(LATER)[0]
-    (hint,) = status.tick(10.0)
-    assert "does not use ftkit" in hint
-    assert not status.tick(100.0)
+    assert not status.tick(60.0), "the imports of a right script can take this long"
+    (hint,) = status.tick(120.0)
+    assert "once their scripts use ftkit.Manager" in hint
+    assert not status.tick(1000.0)
+
+
+def test_a_keeper_that_is_slow_to_connect_does_not_blame_etcd_at_once() -> None:
+    status = StatusTracker("llm", ["a"], 0.0)
+    status.started("a", 0.0)
+    status.receive(Waiting("a", "waiting for etcd at http://e:2379"), 20.0)
+    assert not status.tick(25.0)
+    assert status.tick(31.0) == ["a: waiting for etcd at http://e:2379"]
+
+
+def test_the_survivors_of_a_loss_are_named_once_with_their_step() -> None:
+    status = begun("a", "b", "c")
+    status.ended("b", 100.0)
+    for name in "ac":
+        assert not status.receive(QuorumFormed(name, 2, 2, ("a", "c")), 100.1)
+    assert status.receive(Training("c", 43), 100.2) == ["a, c continue to train at step 43"]
+    assert not status.receive(Training("a", 43), 100.2)
+    status.receive(QuorumFormed("a", 3, 3, ("a", "b", "c")), 110.0)
+    assert not status.receive(Training("a", 90), 110.1), "a join is no loss"
