@@ -26,14 +26,15 @@ from ftkit.frameworks.metrics import SharedMetric, metrics_in
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
 from ftkit.loop.small_state import is_scheduler
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
-_OWN_LOOP = (
+_OWN_LOOP = AboutResult(
     "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "
     "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
 )
-_OPEN_STEP = (
+_OPEN_STEP = AboutResult(
     "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
     "len(loader) batches in it. If the script is meant to step after the last batch, test "
     "`loader.is_at_end` instead of `i + 1 == len(loader)`"
@@ -48,7 +49,7 @@ _LATE_OPTIMIZER = (
     "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
     "optimizer.state.clear() instead of creating a new one"
 )
-_OWN_METRIC = (
+_OWN_METRIC = AboutResult(
     "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
     "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
 )
@@ -57,7 +58,7 @@ _HOLDER = (
     "`holder.{name} = ftkit.prepare(manager, holder.{name})`. If the {holder} has further state, also pass "
     "it as Manager(state=...)"
 )
-_OLD_LENGTH = (
+_OLD_LENGTH = AboutResult(
     "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
     "epoch; prepare the loader first, and then build the scheduler from its length"
 )

@@ -19,6 +19,7 @@ DEDICATED = {
     "lab/bench/host_syncs.py",
     "lab/port/torch_inside.py",
     "runtime/activity/loading.py",
+    "runtime/features/group_calls.py",
     "runtime/loader_workers.py",
     "runtime/state/torch_inside.py",
 }

@@ -14,6 +14,7 @@ from accelerate.utils import DistributedDataParallelKwargs, DistributedType, Ini
 
 from ftkit.config.settings import given
 from ftkit.errors import ConfigError
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +46,10 @@ def refuse(option: str, reason: str) -> ConfigError:
 def warn_of_unsendable(name: str) -> None:
     """Warn that a replica that joins will not receive the state of the object called `name`."""
     logger.warning(
-        "a replica that joins does not receive the state of %s, because its state_dict() holds something "
-        "other than tensors, numbers, strings, lists and dicts",
+        AboutResult(
+            "a replica that joins does not receive the state of %s, because its state_dict() holds something "
+            "other than tensors, numbers, strings, lists and dicts"
+        ),
         name,
     )
 

@@ -49,6 +49,7 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.state.divergence import highest_of_many
 from ftkit.runtime.state.torch_inside import buffers_of
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -79,8 +80,10 @@ to compare buffers. If the peers do not take part, the step fails.
 _ALIGN = 16
 
 _MISMATCHED = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
-_NOT_UNDONE = "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
-_UNNOTICED = (
+_NOT_UNDONE = AboutResult(
+    "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
+)
+_UNNOTICED = AboutResult(
     f"these buffers have been changing through `.data` for up to {REVIEW_EVERY} steps without being "
     "broadcast, as they are from now on. Write to them under torch.no_grad() instead: %s"
 )

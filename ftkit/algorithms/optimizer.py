@@ -38,6 +38,7 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -278,9 +279,11 @@ class Optimizer(torch.optim.Optimizer):
             self._passes.share_scale()  # Warn only once.
             self._passes.norms.note_unknown_scaler()
             logger.warning(
-                "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
-                "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
-                "instead, or the result of ftkit.prepare"
+                AboutResult(
+                    "torch's GradScaler keeps a separate loss scale on each replica. After a replica "
+                    "restarts, gradients with different scales would be averaged; use "
+                    "ftkit.GradScaler(manager, device) instead, or the result of ftkit.prepare"
+                )
             )
         if not self._vote():
             return loss

@@ -44,6 +44,7 @@ from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.host_copy import HostCopy, to_device
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, is_inside_torch_ddp
 from ftkit.runtime.step.collectives import Collective
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -457,9 +458,11 @@ class Replica:
             if step.scales and (self._passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
-                    "each step() of this pipeline schedule divides all accumulated gradients by the number "
-                    "of micro-batches, so earlier batches get less weight; pass scale_grads=False to the "
-                    "schedule, and divide the loss by the number of micro-batches"
+                    AboutResult(
+                        "each step() of this pipeline schedule divides all accumulated gradients by the "
+                        "number of micro-batches, so earlier batches get less weight; pass scale_grads=False "
+                        "to the schedule, and divide the loss by the number of micro-batches"
+                    )
                 )
         self._in_schedule = True
         try:

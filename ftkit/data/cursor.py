@@ -20,10 +20,11 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, state_of
 from ftkit.runtime.feature import Numbers
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
-_SAME_SAMPLES = (
+_SAME_SAMPLES = AboutResult(
     "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
     "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False to turn this "
     "warning off (docs/sharding.md#several-ranks-and-an-unsharded-model)"
@@ -504,8 +505,10 @@ class Cursor(Feed):
         shards = max((replica.num_shards for replica in self._passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             logger.warning(
-                "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
-                "give each rank its own samples, pass their mesh to the loader (`mesh=`)",
+                AboutResult(
+                    "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
+                    "give each rank its own samples, pass their mesh to the loader (`mesh=`)"
+                ),
                 shards,
                 self.name,
             )

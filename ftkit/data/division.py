@@ -31,6 +31,7 @@ from ftkit.data.verdict import Kind, Reading, Verdict, are_alike, judge, judge_o
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.reporting import remark
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -284,8 +285,7 @@ class Division:
 
     def _warn(self, text: str) -> None:
         if not self._manager.settings.group_rank:
-            logger.warning("%s", text)
-            self._runtime.log_event("changed data", text)
+            logger.warning(AboutResult(text))
 
     def watch(self, fingerprint: Fingerprint, total: int | None) -> None:
         """Compare later batches of common data. `total` is the number of batches if the pass has ended."""

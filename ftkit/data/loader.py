@@ -27,6 +27,7 @@ from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream, mixed
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -38,11 +39,11 @@ _SIZED_EARLY = (
     "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
     "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
 )
-_ENDLESS = (
+_ENDLESS = AboutResult(
     "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
     "it inside `for epoch in manager.epochs(n)`, or pass epochs=n; epochs=None turns this warning off"
 )
-_READ_EARLY = (
+_READ_EARLY = AboutResult(
     "loader.epoch was read before this replica joined the job, so a restarted replica gets 0. Use `for epoch "
     "in manager.epochs(n)`, or call manager.join() first"
 )

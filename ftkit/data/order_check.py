@@ -18,10 +18,11 @@ from ftkit.data.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreeme
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
-_OTHER_ORDER = (
+_OTHER_ORDER = AboutResult(
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles. If the script "
     "chooses a part of the data by rank, that data is divided twice (docs/data.md)"
@@ -111,7 +112,7 @@ class OrderCheck(Feature):
             return
         if self._received is not None:
             if text := self._judge(self._received, "the job"):
-                logger.warning("%s", text)
+                logger.warning(AboutResult(text))
             self._received = None
         if self._new_epoch is not None and len(self._runtime.step_members()) > 1:
             self._compare_with_peers(self._new_epoch)
@@ -165,8 +166,8 @@ class OrderCheck(Feature):
             fields=", ".join(sorted(_of_batch(scores))),
             effect=_STOPS if self._is_proof(scores) else _CONTINUES,
         )
-        self._runtime.log_event("changed data", text)
         if self._is_proof(scores):
+            self._runtime.log_event("changed data", text)
             raise JobMismatch(text)
         return text
 
@@ -184,8 +185,7 @@ class OrderCheck(Feature):
                 epoch,
                 ", ".join(sorted(found)),
             )
-            logger.warning("%s", text)
-            self._runtime.log_event("changed data", text)
+            logger.warning(AboutResult(text))
 
     def on_commit(self) -> None:
         """Forget the draws of the step."""

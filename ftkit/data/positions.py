@@ -25,6 +25,7 @@ from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.tree import map_leaves
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 _warn_once = cache(logger.warning)
@@ -38,7 +39,7 @@ _SMALL = 1000
 _EARLY = 256
 """A larger state is compared in this many draws of each epoch."""
 
-_LOADED = (
+_LOADED = AboutResult(
     "%s seems to have loaded its own position, and ftkit passes over the earlier batches of the loader %r "
     "too, so DATA IS SKIPPED. Remove that object from the checkpoint, and resume again"
 )
@@ -46,7 +47,7 @@ _NOT_LOADED = (
     "the saved state of %s is not loaded, because ftkit restores the position of the stream or sampler in "
     "the loader %r itself. Remove that object from the state, and keep any other values of it in a dict"
 )
-_MAY_BE_POSITION = (
+_MAY_BE_POSITION = AboutResult(
     "the state of %s has changed within the epoch, but not in its first %d batches, so it is loaded. If it "
     "is a position in the loader %r, DATA IS SKIPPED; remove that object from the state, and resume again"
 )

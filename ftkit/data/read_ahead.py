@@ -16,6 +16,7 @@ import torch
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.passes import Passes
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ _STAYS_AHEAD = (
     f"the first step has drawn more batches than it trained on, so {_FIX}. To look at a batch, call "
     "next(iter(loader)) before you create the iterator for training"
 )
-_MAY_READ_AHEAD = (
+_MAY_READ_AHEAD = AboutResult(
     f"the first step has drawn more batches than it trained on. If a wrapper reads ahead, {_FIX}"
 )
 

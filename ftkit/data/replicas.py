@@ -23,13 +23,14 @@ from ftkit.data.verdict import Kind, Reading, judge_replicas
 from ftkit.data.walk import walk
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.state.hidden import attributes_of
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 EVIDENCE = "the replicas read different samples"
-_MAY_BE_DIVIDED = (
+_MAY_BE_DIVIDED = AboutResult(
     "the replicas may have different samples in %s. That is harmless if they are drawn at random. If the "
     "script chooses them by replica, they are DIVIDED TWICE, and each replica trains on 1/%d of its own. "
     "Give each replica all data (docs/data.md#who-divides-the-data)"

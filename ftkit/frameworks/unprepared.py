@@ -11,15 +11,16 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, adapter_interface, state_of, undo_at_shutdown
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
-_UNPREPARED = (
+_UNPREPARED = AboutResult(
     "the optimizer %s updates a prepared model, but is not prepared itself, so its updates are not protected "
     "against faults and count as no step. Pass every optimizer to ftkit.prepare (or to the framework) before "
     "the first step, and use the returned object. To train further layers later, call add_param_group"
 )
-_APART = (
+_APART = AboutResult(
     "the optimizer %s and its model are in `state` but not prepared, so each rank trains its own copy. If "
     "the ranks should average its gradients, pass both to ftkit.prepare"
 )

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 
 from ftkit.runtime.feature import Feature
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -14,7 +15,7 @@ _SOON = 8
 _LATE = 1000
 """After this many steps, it should have read each of its training loaders."""
 
-_UNREAD = (
+_UNREAD = AboutResult(
     "the loop has made %d steps without reading the prepared loader %r. If it trains on the original loader, "
     "ftkit neither divides that data nor restores its position. Use the loader that prepare() has returned"
 )

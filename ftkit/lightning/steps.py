@@ -32,6 +32,7 @@ from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -357,7 +358,9 @@ class Steps(CommonStrategy):
         undone.
         """
         logger.warning(
-            "skipping one update of the optimizer %s, because the step failed and cannot be repeated",
+            AboutResult(
+                "skipping one update of the optimizer %s, because the step failed and cannot be repeated"
+            ),
             type(optimizer).__name__,
         )
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]

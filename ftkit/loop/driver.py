@@ -27,6 +27,7 @@ from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
+from ftkit.telemetry.audible import AboutResult
 
 T = TypeVar("T")
 
@@ -40,23 +41,23 @@ _NO_UPDATE = (
     "advance. To accumulate gradients, run all micro-batches of a step in an inner loop. To skip a batch "
     'that depends on the step number, use manager.steps(n, count="iterations")'
 )
-_SEVERAL_UPDATES = (
+_SEVERAL_UPDATES = AboutResult(
     "the body of manager.steps(n) has made %d steps, so it runs fewer than n times. To run n times, it "
     'must step the optimizer once, or the loop must be manager.steps(n, count="iterations")'
 )
-_NO_POSITION = (
+_NO_POSITION = AboutResult(
     "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
     "in the middle of it. Prepare the DataLoader, or count the steps with manager.steps()"
 )
-_SAVED_EARLY = (
+_SAVED_EARLY = AboutResult(
     "the script has changed a scheduler or a dict after save_checkpoint(), and a resume from that checkpoint "
     "would skip the change. Call save_checkpoint() last in the epoch"
 )
-_SAVED_AFTER_BREAK = (
+_SAVED_AFTER_BREAK = AboutResult(
     "save_checkpoint() has followed a `break` from the data loop, so a resume from that checkpoint would "
     "continue that loop and repeat the code after it. Shorten the epoch with the loader's sampler instead"
 )
-_BREAK_IN_FAILED_STEP = (
+_BREAK_IN_FAILED_STEP = AboutResult(
     "the script has left its loop in a failed step, in which average_metrics returns this replica's own "
     "values. To stop early, break after optimizer.step(), and only if optimizer.committed is true"
 )
@@ -64,11 +65,11 @@ _REPEATS_END = (
     "the checkpoint was written at the end of epoch %d, so the data loop runs for one batch that is not "
     "committed, and the code after it runs again"
 )
-_READ_EARLY = (
+_READ_EARLY = AboutResult(
     "current_step() was last read before this replica joined, and the job was already at step %d. If the "
     "loop counts from that value, use `for step in manager.steps(n)`, or call manager.join() first"
 )
-_WENT_BACK = (
+_WENT_BACK = AboutResult(
     "the script has loaded a state after %d %s, but the job's state after %d has replaced it. To continue "
     "from the script's state, stop all replicas, load it on each, and use a new checkpoint_dir"
 )

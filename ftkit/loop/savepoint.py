@@ -22,13 +22,14 @@ import numpy as np
 import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
 _CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
 """The most frequent immutable types. A container of nothing else is copied without a loop in Python."""
 _CONTAINERS = (dict, list, deque, set, bytearray)
-_UNKNOWN = (
+_UNKNOWN = AboutResult(
     "the state holds a value of the type %s, which ftkit cannot restore after a failed step. Use numbers, "
     "tensors, arrays, lists and dicts, and give a model or a generator its own name in `state`"
 )

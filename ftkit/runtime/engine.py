@@ -55,6 +55,7 @@ from ftkit.runtime.exit_code import (
 )
 from ftkit.runtime.features.arbiter import Arbiter
 from ftkit.runtime.features.batch_check import BatchCheck
+from ftkit.runtime.features.collective_check import CollectiveCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.features.gradient_check import GradientCheck
@@ -64,6 +65,8 @@ from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
+from ftkit.runtime.features.result_warnings import ResultWarnings
+from ftkit.runtime.features.scheduler_check import SchedulerCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.features.update_draws import UpdateDraws
 from ftkit.runtime.gpu_claim import claim_gpu
@@ -252,6 +255,7 @@ class Engine:
             features.add_idle(self._batch_check)
         else:
             features.add(self._batch_check, LibraryCheck(step, self.loaders.has_loader, self.state.models))
+            features.add(CollectiveCheck(step, self.state, self.script, self.opened))
         features.add(
             Arbiter(step.rank),
             GradientCheck(step, self.meter),
@@ -261,6 +265,7 @@ class Engine:
         )
         if self.checkpoints is not None or not self.settings.alone:
             features.add(RestoreCheck(self.state, step.rank))
+            features.add(SchedulerCheck(self.state, step.rank, self.script, self.opened))
         if self.settings.digest_every:
             features.add(
                 HyperparameterCheck(self.state, step.num_replicas),
@@ -280,6 +285,7 @@ class Engine:
             self.opened.callback(saver.stop)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
             features.add(RankCheck(num_ranks, self._unsharded_weights))
+        features.add(ResultWarnings(step.quorums.log_event, self.opened))
 
     def _unsharded_weights(self) -> list[torch.Tensor]:
         is_pipeline = any(replica.pipeline is not None for replica in self.step.passes.replicas)

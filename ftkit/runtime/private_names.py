@@ -49,6 +49,7 @@ NAMES = {
         ".distributed:ProcessGroup": "_device_types _get_backend _register_backend _set_default_backend",
         ".distributed:ProcessGroupGloo": "_allgather_base _reduce_scatter_base",
         ".distributed:ProcessGroupGloo._Options": "_devices _threads _timeout",
+        ".distributed.distributed_c10d:": "_WorldMeta _rank_not_in_group",
         ".distributed.tensor:DTensor": "_local_tensor",
         ".distributed.tensor._utils:": "compute_local_shape_and_global_offset",
         ".distributed.tensor.placement_types:": "_StridedShard",

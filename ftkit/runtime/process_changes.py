@@ -43,7 +43,7 @@ def in_this_process(function: Callable[..., None]) -> Callable[..., None]:
 class Patch:
     """A wrapper around a library's method, which is installed while at least one manager needs it."""
 
-    def __init__(self, owner: type, name: str, wrap: Callable[[Any], object]) -> None:
+    def __init__(self, owner: object, name: str, wrap: Callable[[Any], object]) -> None:
         self._owner, self._name, self._wrap = owner, name, wrap
         self._num_holders = 0
         self._original: object = None

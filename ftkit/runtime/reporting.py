@@ -5,20 +5,23 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import partial
 
 from ftkit.config import Settings, launch_pipe
 from ftkit.config.settings import given
 from ftkit.keeper.status_pipe import StatusWriter
-from ftkit.runtime.telemetry import Timeline
+from ftkit.runtime.telemetry import Timeline, TimelineEvent
+from ftkit.telemetry.audible import make_audible
 from ftkit.telemetry.logs import Origin, use_json
 from ftkit.telemetry.otel import EventExporter
 
 
 def choose_log_format(arguments: Mapping[str, object]) -> None:
-    """Switch to JSON logs if the setting `log_format` asks for them.
+    """Make the warnings audible, and switch to JSON logs if the setting `log_format` asks for them.
 
     This runs before the settings are validated. An error about an invalid setting is then logged as JSON too.
     """
+    make_audible()
     if given("log_format", arguments) == "json":
         _use_json(Origin("trainer", given("job", arguments), given("replica_id", arguments)))
 
@@ -36,6 +39,8 @@ def start_reporting(
     """
     if settings.log_format == "json":
         _use_json(Origin("trainer", settings.job, settings.replica_id, settings.group_rank, position))
+    if not settings.group_rank:
+        timeline.subscribers.append(partial(_tell_of_heal, settings.replica_id))
     if settings.otel:
         exporter = EventExporter(settings)
         opened.callback(exporter.close)
@@ -45,6 +50,12 @@ def start_reporting(
 def remark(text: str) -> None:
     """Have the launcher print a line, if there is one. A script's log shows only warnings by default."""
     StatusWriter(*launch_pipe()).remark(text)
+
+
+def _tell_of_heal(name: str, event: TimelineEvent) -> None:
+    """Say where a replica's state has come from. A resume from a checkpoint says so itself."""
+    if event.kind == "healed" and event.step:
+        remark(f"{name}: received the state of step {event.step} from its peers")
 
 
 def _use_json(origin: Origin) -> None:

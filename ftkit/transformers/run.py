@@ -28,6 +28,7 @@ from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
 from ftkit.runtime.state.registry import reshard
+from ftkit.telemetry.audible import AboutResult
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -482,8 +483,10 @@ def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:
     """
     if replicas > planned:
         logger.warning(
-            "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
-            "passes over the data. Set expected_replicas=%d, or train for fewer epochs",
+            AboutResult(
+                "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
+                "passes over the data. Set expected_replicas=%d, or train for fewer epochs"
+            ),
             replicas,
             planned,
             epochs,

@@ -17,7 +17,7 @@ from tests.frameworks.test_private_interfaces import FTKIT, INHERITED, USED, pri
 from tests.test_private_interfaces import DEDICATED
 
 UNCHECKED = {
-    "They are Python's.": "_exit _getframe _popen _start_method _target",
+    "They are Python's.": "_exit _getframe _popen _py_warnings _start_method _target",
     "They only identify optional features of torch.": "_in_backward_optimizers _init_optim_state",
     "Only NCCL needs them, so they must not refuse a job with gloo.": (
         "_comm_ptr _end_coalescing _is_initialized _start_coalescing"

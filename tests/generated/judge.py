@@ -71,6 +71,8 @@ def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Ver
                 from tests.generated import rounds  # It imports torch, which takes seconds.
 
                 rounds.compare(job)
+            if source is None:
+                _check_alarms(job)
         except Refused as error:
             return Verdict("refused", str(error))
         except Broken as error:
@@ -118,6 +120,15 @@ def _check_drift(job: Job) -> None:
     for process in job.processes:
         drift = re.search(r"(held another state than|diverged from) .*", process.log())
         _require(not drift, f"drift: a replica {drift and drift[0][:120]}")
+
+
+def _check_alarms(job: Job) -> None:
+    """Require that a right script is not warned of its schedulers or its collectives."""
+    for process in job.processes:
+        alarm = re.search(
+            r".*(is not in the replicated state|cannot reach the other replicas)", process.log()
+        )
+        _require(not alarm, f"false alarm: {alarm and alarm[0][:160]}")
 
 
 def _compare(job: Job, folder: Path) -> None:

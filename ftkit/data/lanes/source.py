@@ -26,6 +26,7 @@ from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ _LONG = 10_000
 _MOST_LOST_DRAWS = 4096
 """A lost step learns nothing from the other ranks. A loop that never votes must still end."""
 
-_WAITING = (
+_WAITING = AboutResult(
     "%d of the %d lanes of the loader %r wait for the end of other lanes, of which one has run for %d "
     "batches. If the lanes are endless, the waiting ones are never trained; pass interleave=True to "
     "ftkit.Lanes"

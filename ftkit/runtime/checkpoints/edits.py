@@ -22,6 +22,7 @@ from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistr
 from ftkit.runtime.state.structure.edits import Comparison, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
 from ftkit.runtime.state.tree import tensors_in, walk
+from ftkit.telemetry.audible import AboutResult
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
@@ -191,7 +192,9 @@ def report_overrides(saved: Any, live: Any) -> None:
                 yield from compare(saved[key], live[key])
 
     if found := "; ".join(dict.fromkeys(compare(saved, live))):
-        logger.warning("the checkpoint overrides the script's learning rate or schedule: %s", found)
+        logger.warning(
+            AboutResult("the checkpoint overrides the script's learning rate or schedule: %s"), found
+        )
 
 
 def comparable(layout: tuple[str, ...], other: tuple[str, ...]) -> tuple[str, ...]:

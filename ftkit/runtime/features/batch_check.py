@@ -22,6 +22,7 @@ import torch
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -184,7 +185,7 @@ class _Evidence:
         self._matched.add(value)
         if len(self._matched) > 1 and not (self._refuted or self._warned):
             self._warned = True
-            logger.warning("%s", self._message)
+            logger.warning(AboutResult(self._message))
 
 
 class UncopiedHook:

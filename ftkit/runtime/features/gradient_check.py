@@ -23,6 +23,7 @@ from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -217,8 +218,10 @@ class GradientCheck(Feature):
             self._quorums.log_event("skipped", why + self._origin(names))
         if self._num_skips >= _SKIPS:
             logger.warning(
-                "the GradScaler has skipped %d updates in a row, so the model is not training: the gradients "
-                "of %s are not finite",
+                AboutResult(
+                    "the GradScaler has skipped %d updates in a row, so the model is not training: the "
+                    "gradients of %s are not finite"
+                ),
                 self._num_skips,
                 ", ".join(names),
             )

@@ -27,18 +27,19 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.activity.loading import latest_source
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
 _LIBRARIES = ("webdataset", "datasets", "torchdata", "timm", "open_clip", "sentence_transformers")
 
-_WARNING = (
+_WARNING = AboutResult(
     "these objects take this replica group for the whole job: %s. torch.distributed covers only this group, "
     "so all replicas read the same data, or a loss gets no negatives from the other replicas. If you train "
     "with these objects, see 'Data and loss libraries' in docs/porting.md"
 )
 
-_LEFTOVER = (
+_LEFTOVER = AboutResult(
     "the training loader has a DistributedSampler for %d rank(s), which covers only this replica group, so "
     "all replicas train on the same samples. Pass the loader to ftkit.prepare (docs/first-script.md)"
 )

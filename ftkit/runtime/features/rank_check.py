@@ -15,10 +15,11 @@ import torch
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.digest import checksum
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
-_APART = (
+_APART = AboutResult(
     "the %d ranks of this replica group hold unsharded models of the same shape with different weights. "
     "Unless the script divides the model among them by hand, EACH RANK TRAINS ITS OWN MODEL. Pass "
     "replicated_ranks=True to the Manager to train one model as DDP does, or replicated_ranks=False to turn "

@@ -12,11 +12,12 @@ import zlib
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.step.passes import Passes
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
 _NONE = Numbers(plane=(0, 0))
-_DIFFERENT = (
+_DIFFERENT = AboutResult(
     "the replicas have left different parameters unused, such as %s on this one. A parameter that none of "
     "them has used then gets a gradient of zeros, and weight decay changes it; pass "
     "find_unused_parameters=True"

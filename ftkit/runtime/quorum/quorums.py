@@ -52,6 +52,7 @@ from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.locked_rank import LockedRank
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.telemetry import Timeline
+from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -571,7 +572,7 @@ class Quorums:
                 names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
                 tensors = self.healer.differing() or "unknown"
                 text = "%s diverged from %s at version %s; tensors that differ: %s"
-                logger.warning(text, names, others, plan.version, tensors)
+                logger.warning(AboutResult(text), names, others, plan.version, tensors)
                 self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
                 if own == plan.sources[0] and self.settings.group_rank == 0:
                     self.log_event("diverged", text % (names, others, plan.version, tensors))

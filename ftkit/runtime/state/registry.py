@@ -38,6 +38,7 @@ from ftkit.runtime.state.structure.strides import adopt_strides, align_fused_sta
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.untrained import unmark
+from ftkit.telemetry.audible import AboutResult
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -121,6 +122,7 @@ class StateRegistry:
         """A function that returns the parameters that the next digest omits; see `FrozenSums`."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
+        self.has_warned_of_schedule = False
         self.drawn_by_heads: Container[str] = ()
         """The names of the generators from which the epochs' heads draw. A heal moves those to its epoch."""
         self.postpones_save: Callable[[], bool] = lambda: False
@@ -302,10 +304,13 @@ class StateRegistry:
         if "timm.scheduler" in sys.modules:
             is_scheduled |= any("initial_lr" in one.param_groups[0] for one in self._optimizers)
         if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
+            self.has_warned_of_schedule = True
             logger.warning(
-                "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
-                "A replica that rejoins would train with a different rate and diverge. Prepare or set up the "
-                "scheduler together with the optimizer, or add it to the manager's state"
+                AboutResult(
+                    "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
+                    "A replica that rejoins would train with a different rate and diverge. Prepare or set up "
+                    "the scheduler together with the optimizer, or add it to the manager's state"
+                )
             )
 
     def is_rebuild(self, state: object, own: object = None) -> bool:

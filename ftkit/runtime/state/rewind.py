@@ -18,6 +18,7 @@ import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors, sketch
 from ftkit.runtime.state.tree import memory_of, tensors_in
+from ftkit.telemetry.audible import AboutResult
 from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ MOST_BYTES = 2**30
 MOST_TRAINED_BYTES = 2**24
 """The same limit for the trained models and their optimizers, which normally change only in a step."""
 
-_TOO_LARGE = (
+_TOO_LARGE = AboutResult(
     "the script has changed large tensors at the end of this epoch, of which ftkit has no earlier copy. A "
     "replica that continues from the state as it is now will repeat that change"
 )

@@ -1,0 +1,142 @@
+"""A collective of `torch.distributed` that covers one of several replicas is named once, with its line."""
+
+import inspect
+import re
+from contextlib import ExitStack
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.nn
+from torch import nn
+from torch.distributed import all_reduce, is_initialized
+
+import ftkit
+from ftkit.runtime.features.group_calls import watch
+from tests.algorithms.conftest import replicas
+
+__all__ = ["replicas"]
+
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+@pytest.fixture
+def group():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+def calls_of(function):
+    found = []
+    with ExitStack() as opened:
+        watch(lambda call, *_: found.append(call), opened)
+        function(torch.ones(2))
+    return {*found}
+
+
+def num_ranks():
+    return dist.get_world_size() if has_group() else 1
+
+
+def has_group():
+    return dist.is_available() and dist.is_initialized()
+
+
+def gathers_if_initialized(x):
+    if dist.is_initialized():
+        dist.all_gather([torch.empty_like(x)], x)
+
+
+def imports_by_name(x):
+    if is_initialized():
+        all_reduce(x)
+
+
+def asks_helpers(x):
+    if num_ranks() > 1:
+        torch.distributed.broadcast(x, 0)
+
+
+def asks_only_for_the_rank(x):
+    return torch.gather(x, 0, torch.tensor([dist.get_rank() if dist.is_initialized() else 0]))
+
+
+@pytest.mark.parametrize("is_initialized", [False, True])
+@pytest.mark.parametrize(
+    ("function", "name"),
+    [(gathers_if_initialized, "all_gather"), (imports_by_name, "all_reduce"), (asks_helpers, "broadcast")],
+)
+def test_a_collective_is_found_whether_the_script_runs_or_skips_it(function, name, is_initialized, request):
+    if is_initialized:
+        request.getfixturevalue("group")
+    assert calls_of(function) == {(name, __file__, inspect.getsourcelines(function)[1] + 2)}
+
+
+def test_a_question_without_a_collective_is_no_finding():
+    assert not calls_of(asks_only_for_the_rank)
+
+
+CALLS = {
+    "all_gather": lambda x: torch.distributed.nn.all_gather(x),
+    "all_gather_into_tensor": lambda x: dist.all_gather_into_tensor(torch.empty(2), x),
+    "all_gather_object": lambda x: dist.all_gather_object([None], 1),
+    "barrier": lambda x: dist.barrier(),
+    "broadcast_object_list": lambda x: dist.broadcast_object_list([1]),
+    "reduce": lambda x: dist.reduce(x, 0),
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_collective_that_calls_others_is_found_under_the_scripts_name(group, name):
+    assert [call.name for call in calls_of(CALLS[name])] == [name]
+
+
+def test_the_collectives_within_torch_are_no_finding(group):
+    assert not calls_of(lambda x: nn.parallel.DistributedDataParallel(nn.Linear(2, 1))(x).backward())
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_function_with_a_collective_still_compiles_as_one_graph(group):
+    def reduce(x):
+        if dist.is_initialized() and dist.get_world_size(dist.group.WORLD):
+            dist.all_reduce(x)
+        return x + 1
+
+    calls_of(torch.compile(reduce, backend="eager", fullgraph=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_replicas", [1, 2])
+def test_only_a_call_in_the_training_of_several_replicas_gets_a_warning(replicas, num_replicas, caplog):
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(3):
+            gathers_if_initialized(loss := model(torch.rand(2)))
+            loss.backward()
+            optimizer.step()
+
+    replicas(num_replicas, train)
+    named = re.findall(r"torch\.distributed\.(\w+) at (\S+):\d+ .* Use ftkit\.all_gather", caplog.text)
+    assert named == [("all_gather", __file__)] * (2 if num_replicas == 2 else 0)
+
+
+@pytest.mark.slow
+def test_an_evaluation_and_a_declared_group_get_no_warning(replicas, group, caplog):
+    """Each replica group evaluates all samples, so it is right to combine them within the group."""
+    own = dist.new_group()
+
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(1):
+            dist.all_reduce(torch.ones(1), group=own)
+            model(torch.rand(2)).backward()
+            optimizer.step()
+            with torch.no_grad():
+                dist.all_reduce(torch.ones(1))
+
+    replicas(1, train, expected_replicas=2, join_timeout=0.1)
+    assert "torch.distributed" not in caplog.text
