@@ -205,14 +205,19 @@ class _EpollEvent(ctypes.Structure):
     _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
 
 
-def threads_sleep(name: str) -> bool:
-    """Return True if this process has threads with this name and all of them are sleeping."""
-    states = []
+def thread_states(name: str) -> set[str]:
+    """Return the states of this process's threads with this name: "R" can run, and "S" sleeps."""
+    states = set()
     for thread in threads():
         head, _, tail = _read(f"{_TASK}/{thread}/stat").rpartition(")")
         if head.partition("(")[2] == name:
-            states.append(tail[1:2])
-    return bool(states) and all(state == "S" for state in states)
+            states.add(tail[1:2])
+    return states
+
+
+def threads_sleep(name: str) -> bool:
+    """Return True if this process has threads with this name and all of them are sleeping."""
+    return thread_states(name) == {"S"}
 
 
 def leak(thing: object) -> None:

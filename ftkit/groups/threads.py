@@ -2,7 +2,8 @@
 
 Before Python 3.14, a daemon thread that returns from torch during interpreter shutdown crashes the process.
 Python ends the thread by unwinding its stack, which torch's C++ code does not allow. The process then dies of
-SIGABRT, even if the training script succeeded. This module knows nothing about process groups.
+SIGABRT, even if the training script succeeded. gloo's own threads have the same problem, because
+they need the GIL to free the tensors of a collective that has ended.
 """
 
 from __future__ import annotations
@@ -11,9 +12,15 @@ import atexit
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+
+from ftkit.groups import sockets
 
 _LAST_WAIT_S = 10.0
 """How many seconds to wait at exit for all `TorchThread`s. They normally finish within a second."""
+
+_GLOO_WAIT_S = 2.0
+"""How many seconds to wait at exit for gloo's threads, which normally need microseconds of CPU time."""
 
 _ends = False
 
@@ -44,3 +51,16 @@ def _join() -> None:
         alive := [one for one in threading.enumerate() if isinstance(one, TorchThread) and one.is_alive()]
     ):
         alive[0].join(left_s)
+    with suppress(OSError):  # Only Linux lists the threads.
+        _wait_for_gloo()
+
+
+def _wait_for_gloo() -> None:
+    """Let gloo's threads drop their last collectives, also those of the script's own process groups.
+
+    A thread that waits for the GIL looks asleep, so it must not be runnable in several checks in a row.
+    """
+    until, num_rests = time.monotonic() + _GLOO_WAIT_S, 0
+    while num_rests < 3 and time.monotonic() < until and (states := sockets.thread_states("pt_gloo_runloop")):
+        num_rests = num_rests + 1 if states == {"S"} else 0
+        time.sleep(0.001)
