@@ -18,7 +18,16 @@ from ftkit.data.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
 from ftkit.data.proxy import inner_loader, length_of
-from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode, fill_seeds
+from ftkit.data.randomness import (
+    GLOBAL,
+    Randomness,
+    States,
+    changed,
+    decode,
+    default_generator,
+    encode,
+    fill_seeds,
+)
 from ftkit.data.replay import Replay
 from ftkit.data.stream import Stream, StreamPosition
 
@@ -102,7 +111,7 @@ class IndexedSource:
         A replica that joins mid-epoch uses these states to get the same order.
         """
         self._used: set[str] = set()
-        """Which global random generators the samplers use: any of "torch", "python" and "numpy".
+        """Which global random generators the samplers use, by their names in `GLOBAL`.
 
         A generator counts as used if its state changes during shuffling. A joining replica does not receive
         the states of the unused global generators.
@@ -141,6 +150,10 @@ class IndexedSource:
     def _randomness(self) -> Randomness:
         return Randomness(sharding.samplers_of(self._loader), with_epoch=self._is_plain)
 
+    def _generator(self) -> torch.Generator:
+        """Return the generator from which torch draws the seed of the loader's workers."""
+        return self._loader.generator or default_generator()
+
     def _shared_part(self, states: States) -> States:
         return {name: state for name, state in states.items() if name not in GLOBAL or name in self._used}
 
@@ -149,7 +162,7 @@ class IndexedSource:
         randomness = self._randomness()
         if epoch in self._starts:
             if self._is_first:  # The workers need this rank's own seed, but the job has made that draw.
-                self._seed_state = (self._loader.generator or torch.default_generator).get_state()
+                self._seed_state = self._generator().get_state()
             fill_seeds(self._starts[epoch], randomness.get())
             with randomness.using(dict(self._starts[epoch])):
                 return self._list_batches(epoch, world_size)
@@ -194,7 +207,7 @@ class IndexedSource:
         script's random numbers.
         """
         if self._is_first or not self._loader.persistent_workers:
-            generator = self._loader.generator or torch.default_generator
+            generator = self._generator()
             self._seed_state = generator.get_state()
             torch.empty((), dtype=torch.int64).random_(generator=generator)
         self._is_first = False

@@ -23,6 +23,7 @@ from torch.utils import data as torch_data
 
 from ftkit.algorithms.torch_inside import stop_workers
 from ftkit.data.proxy import patched
+from ftkit.data.randomness import generator_from
 from ftkit.data.sharding import index_attribute
 from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.errors import ConfigError
@@ -144,7 +145,7 @@ class Prefetcher:
             logger.debug("a prefetched batch that is no longer needed failed to load: %s", error)
             requests.plan = plan()
         if self._running is None:
-            self._generator.set_state(seeds())
+            self._generator = generator_from(seeds())
         return self._take()
 
     def _take(self) -> Any:

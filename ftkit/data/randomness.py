@@ -10,6 +10,7 @@ from __future__ import annotations
 import base64
 import json
 import random
+import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -19,10 +20,29 @@ import torch
 
 from ftkit.runtime.state.hidden import attributes_of, report
 
-GLOBAL = ("torch", "python", "numpy")
-"""The names of the process-wide generators."""
+GLOBAL = ("torch", "python", "numpy", "cuda")
+"""The names of the process-wide generators. The last one counts only if the default device is a GPU."""
 
 States = dict[str, Any]
+
+
+def default_generator() -> torch.Generator:
+    """Return the global generator of the default device, on which a DataLoader draws its workers' seed."""
+    device = torch.get_default_device()
+    return torch.cuda.default_generators[device.index] if device.type == "cuda" else torch.default_generator
+
+
+def seeded_generator(seed: int) -> torch.Generator:
+    """Return a new generator that a DataLoader accepts, whatever the default device."""
+    return torch.Generator(default_generator().device).manual_seed(seed)
+
+
+def generator_from(state: torch.Tensor) -> torch.Generator:
+    """Return such a generator with this state. The state of another device's generator serves as a seed."""
+    generator = seeded_generator(zlib.crc32(state.numpy().tobytes()))
+    if state.shape == generator.get_state().shape:
+        generator.set_state(state)
+    return generator
 
 
 class Randomness:
@@ -40,6 +60,8 @@ class Randomness:
             "python": random,
             "numpy": np.random,
         }
+        if (default := default_generator()) is not torch.default_generator:
+            self._sources["cuda"] = default
         self._seeds: dict[str, tuple[object, str]] = {}
         for number, owner in enumerate(owners):
             for name, value in attributes_of(owner).items():
@@ -117,6 +139,8 @@ def encode(states: States) -> str:
 def decode(text: str) -> States:
     """Deserialize RNG states from the JSON that `encode` returns."""
     return {
-        name: torch.tensor([*base64.b64decode(state)], dtype=torch.uint8) if isinstance(state, str) else state
+        name: torch.tensor([*base64.b64decode(state)], dtype=torch.uint8, device="cpu")
+        if isinstance(state, str)
+        else state
         for name, state in json.loads(text).items()
     }

@@ -407,7 +407,7 @@ class Stream:
 
     def _permute(self, epoch: int) -> torch.Tensor:
         generator = torch.Generator().manual_seed(mixed(self.seed, epoch))
-        return torch.randperm(self.length, generator=generator)
+        return torch.randperm(self.length, generator=generator, device="cpu")
 
 
 def check_group_rank(group_rank: int, group_world_size: int) -> None:

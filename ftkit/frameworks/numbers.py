@@ -57,7 +57,7 @@ def gather(manager: Manager, tensor: torch.Tensor) -> list[torch.Tensor]:
 def encode(tensor: torch.Tensor) -> bytes:
     """Serialize a tensor as one line with its dtype and shape, followed by its raw bytes."""
     header = " ".join([str(tensor.dtype).removeprefix("torch."), *map(str, tensor.shape)])
-    flat = torch.empty(tensor.numel(), dtype=tensor.dtype).copy_(tensor.detach().flatten())
+    flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.detach().flatten())
     return header.encode() + b"\n" + flat.view(torch.uint8).numpy().tobytes()
 
 

@@ -214,4 +214,4 @@ def test_membership_changes_on_a_full_cache_fail_no_step_and_leak_no_memory(
         print("(MiB of NCCL, KiB of tensors):", sorted(set(used)))
         assert (failed, len(used)) == (0, changes + 1)
         assert max(nccl for nccl, _ in used) <= 3 * BUFFERS // MIB
-        assert used[-1][1] <= used[2][1]
+        assert max(tensors for _, tensors in used) <= 4 * 257  # The weights take 257 KiB.

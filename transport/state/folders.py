@@ -80,7 +80,11 @@ def files_of(folder: Path) -> Iterator[Path]:
 
 def _read(file: Path) -> torch.Tensor:
     content = bytearray(file.read_bytes())
-    return torch.frombuffer(content, dtype=torch.uint8) if content else torch.empty(0, dtype=torch.uint8)
+    return (
+        torch.frombuffer(content, dtype=torch.uint8)
+        if content
+        else torch.empty(0, dtype=torch.uint8, device="cpu")
+    )
 
 
 def _check_name(name: str) -> None:
@@ -130,10 +134,10 @@ class FolderSink(Closing):
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("x+b") as file:
             if size < SMALL:
-                self._small.append((path, torch.empty(size, dtype=torch.uint8)))
+                self._small.append((path, torch.empty(size, dtype=torch.uint8, device="cpu")))
                 return self._small[-1][1]
             os.posix_fallocate(file.fileno(), 0, size)  # A full disk raises here instead of causing SIGBUS.
-        return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8)
+        return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8, device="cpu")
 
     def commit(self) -> None:
         """Give the files their final names."""

@@ -30,6 +30,7 @@ from ftkit.data.lanes import archives
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.libraries import in_order
 from ftkit.data.lanes.table import Cursor, Mark, Point
+from ftkit.data.randomness import default_generator
 from ftkit.errors import DataError
 from transport.errors import UnsupportedState
 from transport.state.encoded import decode, encode
@@ -171,7 +172,10 @@ class Reader:
     def _seed(self, *place: object) -> None:
         random.seed(self.lanes.seed_of(*place))
         np.random.seed(random.getrandbits(32))
-        torch.default_generator.manual_seed(random.getrandbits(63))
+        seed = random.getrandbits(63)
+        torch.default_generator.manual_seed(seed)
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]  # A forked worker cannot use CUDA.
+            default_generator().manual_seed(seed)
 
     def _samples(
         self, place: tuple[int, int], cursor: Cursor, block: int, *, trusts: bool = True

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader, Dataset
 
 from ftkit.algorithms.torch_inside import stop_workers
@@ -23,7 +22,7 @@ from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, Loaded, Reader
 from ftkit.data.lanes.table import Cursor, Owner, Point
 from ftkit.data.prefetch import WorkerInit
-from ftkit.data.randomness import Randomness
+from ftkit.data.randomness import Randomness, seeded_generator
 from ftkit.data.torch_inside import outside_of_worker
 from ftkit.errors import DataError, JobMismatch
 
@@ -96,7 +95,7 @@ class Worker:
                 num_workers=min(loader.num_workers, 1),
                 prefetch_factor=1 if loader.num_workers else None,
                 worker_init_fn=partial(_init_worker, WorkerInit(loader.worker_init_fn), number),
-                generator=torch.Generator().manual_seed(number),
+                generator=seeded_generator(number),
                 **{name: getattr(loader, name) for name in _OPTIONS},
             )
         )
