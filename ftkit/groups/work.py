@@ -233,8 +233,11 @@ class StreamWork(_OwnedWork):
 
     def _check(self) -> None:
         problem = None if self._is_well else self._owner.problem()
-        if problem is not None:
-            raise problem
+        try:
+            if problem is not None:
+                raise problem
+        finally:
+            del problem  # A cycle through this frame would keep the tensors until a full garbage collection.
 
     def is_completed(self) -> bool:
         """Return True if the collective has ended on the device, successfully or not."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import Iterator
@@ -150,6 +151,26 @@ def test_a_communicator_that_needs_more_than_the_margin_fails_only_once(run: Any
     assert all(run(beyond_the_margin, is_launch))
 
 
+def aborted(group: ProcessGroupNCCL, meet: Any) -> None:
+    gc.disable()
+    meet()
+    before = torch.cuda.memory_allocated()
+    count(group, 2**19)
+    if group.rank == 0:
+        work = group.allreduce(torch.ones(2**19, device="cuda"))
+        group.abort()
+        with suppress(GroupError):
+            work.wait(timedelta(seconds=30))
+        del work
+    meet()
+    wait_until(lambda: torch.cuda.memory_allocated() < before + MIB, 10)
+
+
+def test_an_aborted_collective_frees_its_tensors_without_a_garbage_collection(run: Any) -> None:
+    """Python rarely collects old cycles, so each death of a peer would cost a copy of the gradients."""
+    assert all(run(aborted))
+
+
 class Trainer:
     def __init__(self, own: ftkit.Manager) -> None:
         net = torch.nn.Linear(256, 256, device="cuda")
@@ -202,7 +223,7 @@ def outside_torch() -> int:
 
 
 @pytest.mark.timeout(1300)
-@pytest.mark.parametrize("changes", [4, pytest.param(200, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("changes", [12, pytest.param(200, marks=pytest.mark.extended)])
 def test_membership_changes_on_a_full_cache_fail_no_step_and_leak_no_memory(
     changes: int, tmp_path: Path, etcd_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
