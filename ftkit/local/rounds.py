@@ -245,9 +245,9 @@ class FragmentRound:
 
     def _exchange(self, peers: Peers, report: HeldProgress) -> dict[str, HeldProgress]:
         """All-gather the replicas' reports of how many samples they have used and how many they want."""
-        numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64)
+        numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64, device="cpu")
         if peers.reports:
-            numbers[self._members.index(peers.name)] = torch.tensor(report)
+            numbers[self._members.index(peers.name)] = torch.tensor(report, device="cpu")
         peers.reduce([numbers])
         return {name: HeldProgress(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 
