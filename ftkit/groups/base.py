@@ -31,7 +31,13 @@ from ftkit.groups import sockets
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.store import split_address
-from ftkit.groups.torch_inside import AllgatherOptions, allgather_base, process_group_of, reduce_scatter_base
+from ftkit.groups.torch_inside import (
+    AllgatherOptions,
+    Store,
+    allgather_base,
+    process_group_of,
+    reduce_scatter_base,
+)
 from ftkit.groups.work import FailedWork
 from transport.closing import Closing
 
@@ -114,7 +120,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         return self._build(attempt)
 
     def configure(
-        self, store: str | dist.Store, prefix: str, rank: int, size: int, *, timeout_s: float | None = None
+        self, store: str | Store, prefix: str, rank: int, size: int, *, timeout_s: float | None = None
     ) -> None:
         """Connect `size` ranks into a new group, which replaces the previous one.
 
@@ -148,7 +154,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def _configure(
         self,
-        store: str | dist.Store,
+        store: str | Store,
         prefix: str,
         rank: int,
         size: int,
@@ -157,7 +163,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     ) -> None:
         if not 0 <= rank < size:
             raise ConfigError(f"rank {rank} is out of range for a group of size {size}")
-        if not isinstance(store, dist.Store):
+        if not isinstance(store, Store):
             split_address(str(store))
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         with self._configuring:
