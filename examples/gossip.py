@@ -69,4 +69,5 @@ with (
                 train(step)
                 step += 1
         except (GroupError, TransportError) as error:
+            print(f"quorum {quorum.id} has ended: {error}", flush=True)
             quorum.end(str(error))  # All members then continue in a new quorum.

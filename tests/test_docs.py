@@ -269,7 +269,7 @@ def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
 @pytest.mark.usefixtures("fork_server")
 @pytest.mark.slow
 def test_the_script_for_custom_loops_trains(tmp_path):
-    (snippet,) = (s for s in python_snippets(ROOT / "docs/loops.md") if "Manager(" in s)
+    (snippet,) = (s for s in python_snippets(ROOT / "docs/own-algorithm.md") if "Manager(" in s)
     ran = run_alone(snippet, tmp_path)
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout.startswith("16 batches\ncommitted 1\n")
