@@ -385,6 +385,19 @@ class TrainingStep:
         finally:
             self._timer.end_wait(waiting)
 
+    def wait_for_group(self) -> None:
+        """Wait until the process group for gradients has formed. If it cannot, fail the quorum."""
+        if self.in_background or self.rank.role is Role.REHEARSING:
+            return
+        self._start_held_back()
+        self._salvager.wait_idle()
+        with self.quorums.driving:
+            try:
+                if not self.collectives.paused:
+                    self._connections.formed()
+            except GroupError as error:
+                self.abort(0, first_line(error))
+
     def _admits(self, call: Collective) -> bool:
         try:
             return self.in_background or self._size_check.admits(call)
