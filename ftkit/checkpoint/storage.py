@@ -178,7 +178,7 @@ class Storage:
         )
         where = posixpath.join(self.url, path) if path else self.url
         try:
-            return retrying(request, f"{verb} {where}", operation, factor=factor)
+            return retrying(lambda: request(f"{verb} {where}", operation, factor=factor))
         except Exception as error:  # Each client library has exception classes of its own.
             if isinstance(error, StorageError) or (may_be_absent and isinstance(error, FileNotFoundError)):
                 raise
