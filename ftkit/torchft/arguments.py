@@ -93,7 +93,7 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
         environ = child_environment()
         settings |= {name: environ[key] for key, name in _VARIABLES.items() if environ.get(key)}
         if address := lighthouse or environ.get("TORCHFT_LIGHTHOUSE"):
-            settings["etcd"], _, query = address.partition("?")
+            settings["etcd"], _, query = str(address).partition("?")
             _add_options(settings, dict(parse_qsl(query)))
     return settings
 

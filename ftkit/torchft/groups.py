@@ -14,13 +14,14 @@ from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.futures import Future
 
 from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.groups import base, gloo, nccl
 from ftkit.groups.store import RendezvousStore, split_address
-from ftkit.groups.torch_inside import TCPStore
+from ftkit.groups.torch_inside import Store, TCPStore
 
 _MINUTE = timedelta(seconds=60)
 
@@ -57,7 +58,7 @@ class ProcessGroup(dist.ProcessGroup):
     """A torch process group whose members can change."""
 
     def __init__(self, rank: int = 0, size: int = 1) -> None:
-        super().__init__(rank, size)
+        super().__init__(rank, size)  # type: ignore[call-arg]  # The stubs lack this form.
         self._name = ""
 
     def getBackendName(self) -> str:  # noqa: N802  # torch calls this name.
@@ -187,7 +188,7 @@ class ProcessGroupWrapper(ProcessGroup):
     broadcast: Any = partialmethod(_call, "broadcast")
     reduce_scatter: Any = partialmethod(_call, "reduce_scatter")
 
-    def barrier(self, opts: Any = None) -> dist.Work:  # type: ignore[override]
+    def barrier(self, opts: Any = None) -> dist.Work:
         """Start a barrier."""
         return self.parent.call_backend("barrier", opts or dist.BarrierOptions())
 
@@ -201,7 +202,7 @@ class ProcessGroupWrapper(ProcessGroup):
         """Gather each input of all ranks into the output of the same index."""
         return Works(*map(self.parent.allgather_into_tensor, output_tensors, input_tensors))
 
-    def reduce_scatter_tensor_coalesced(
+    def reduce_scatter_tensor_coalesced(  # type: ignore[override]  # torchft has other keywords.
         self, output_tensors: Sequence[torch.Tensor], input_tensors: Sequence[torch.Tensor], opts: Any
     ) -> dist.Work:
         """Reduce each input across all ranks, and give this rank its chunk of the result."""
@@ -236,11 +237,11 @@ def unwrapped(group: Any) -> Any:
     return group
 
 
-def create_store_client(store_addr: str, timeout: timedelta) -> dist.Store:
+def create_store_client(store_addr: str, timeout: timedelta) -> Store:
     """Connect to the `TCPStore` at `host:port/prefix`."""
     address, _, prefix = store_addr.partition("/")
     host, port = split_address(address)
-    return dist.PrefixStore(prefix, TCPStore(host_name=host, port=port, is_master=False, timeout=timeout))
+    return PrefixStore(prefix, TCPStore(host_name=host, port=port, is_master=False, timeout=timeout))
 
 
 def reconfigure_with_store(

@@ -43,7 +43,7 @@ class ManagedProcessGroup(ProcessGroup):
         """Return the first error of this step, if any."""
         return self._manager.errored()
 
-    def abort(self) -> None:
+    def abort(self, errored: bool = True) -> None:
         """Fail the current step."""
         self._manager.report_error(RuntimeError("the script has aborted its ManagedProcessGroup"))
 
