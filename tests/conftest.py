@@ -22,6 +22,8 @@ from tests import quick, results, timing
 from tests.runtime import warm
 from tests.simulation.seeds import fresh_seeds
 
+pytest.register_assert_rewrite("tests.support")
+
 # A shell's background jobs ignore SIGINT, and every process that the tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -20,6 +20,7 @@ import yaml
 
 from ftkit.cli import main as cli
 from ftkit.config import FIELDS, Field, Settings
+from tests.support.alone import run_alone
 from transport import cli as transport_cli
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -117,7 +118,7 @@ def python_snippets(path: Path) -> list[str]:
 
 @pytest.mark.parametrize("page", GENERATED, ids=lambda p: p.name)
 def test_the_generated_pages_are_current(page):
-    assert split_generated(page)[1] == GENERATED[page](), "regenerate the page: python tests/test_docs.py"
+    assert split_generated(page)[1] == GENERATED[page](), "regenerate the page: python -m tests.test_docs"
 
 
 def first_column(section: str) -> set[str]:
@@ -256,14 +257,6 @@ def test_make_targets_and_scripts_that_are_named_exist(path):
 def test_python_snippets_are_python(path):
     for snippet in python_snippets(path):
         ast.parse(snippet)
-
-
-def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    (folder / "train.py").write_text(script, encoding="utf-8")
-    words, env = [sys.executable, "train.py"], {**os.environ, "FTKIT_ALONE": "1"}
-    return subprocess.run(
-        words, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=100
-    )
 
 
 @pytest.mark.usefixtures("fork_server")

@@ -539,3 +539,10 @@ def test_the_check_itself_sees_imports(tmp_path):
     assert unit_of("ftkit.config.values") == "ftkit.config"
     assert unit_of("ftkit.core.model") == "ftkit.core"
     assert unit_of("ftkit") is None
+
+
+def test_no_test_imports_another():
+    """Shared code belongs in tests/support, where a reader finds it and a renamed test cannot break it."""
+    imports_test = re.compile(r"^from [\w.]*\btest_\w+ import|^from tests[\w.]* import .*\btest_", re.M)
+    paths = Path(__file__).parent.rglob("*.py")
+    assert [path.name for path in paths if imports_test.search(path.read_text(encoding="utf-8"))] == []

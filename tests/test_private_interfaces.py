@@ -8,21 +8,10 @@ import ast
 import re
 from pathlib import Path
 
+from tests.support.dedicated_files import DEDICATED
+
 FTKIT = Path(__file__).resolve().parent.parent / "ftkit"
 ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
-
-DEDICATED = {
-    "algorithms/torch_inside.py",
-    "checkpoint/torch_inside.py",
-    "groups/torch_inside.py",
-    "groups/torch_nccl.py",
-    "lab/bench/host_syncs.py",
-    "lab/port/torch_inside.py",
-    "runtime/activity/loading.py",
-    "runtime/features/group_calls.py",
-    "runtime/loader_workers.py",
-    "runtime/state/torch_inside.py",
-}
 
 ALLOWED = {
     *("_asdict", "_fields", "_replace"),  # named tuples

@@ -25,7 +25,7 @@ from ftkit.core.model import Abort
 from ftkit.errors import EtcdAuthError, FtkitError
 from ftkit.etcd.client import Etcd, EtcdSettings, EtcdStatus
 from ftkit.etcd.keys import encode
-from tests.dashboard.test_board import running
+from tests.support.board import running
 
 
 @pytest.fixture

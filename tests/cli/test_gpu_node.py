@@ -15,8 +15,8 @@ import torch
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.runtime.gpu_claim import claim_gpu
-from tests.cli.test_run_nodes import SNAPSHOTS, check_weights, node, resumes, trains
 from tests.support import readme
+from tests.support.nodes import SNAPSHOTS, check_weights, node, resumes, trains
 
 __all__ = ["node"]
 

@@ -19,22 +19,12 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.processes import SAME_S
 from tests.cli.conftest import Running, Start, alive, eventually
-
-NO_ETCD = ("--etcd", "http://127.0.0.1:1")
-"""An unreachable etcd. These scripts do not use etcd, and the launcher does not depend on it."""
-FAST = ("--restart-delay", "0.05", "--max-restart-delay", "0.1")
+from tests.support.launch_scripts import FAST, NO_ETCD, write
 
 
 @pytest.fixture
 def script(tmp_path: Path) -> Path:
     return tmp_path / "train.py"
-
-
-def write(script: Path, body: str) -> Path:
-    script.write_text(
-        "import os, signal, subprocess, sys, time\nme = os.environ['FTKIT_REPLICA_ID']\n" + body
-    )
-    return script
 
 
 def pids(running: Running, word: str = "pid") -> list[int]:

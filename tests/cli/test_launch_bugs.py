@@ -20,7 +20,7 @@ from ftkit.etcd.keys import JobKeys, encode
 from ftkit.telemetry import event_log
 from ftkit.telemetry.event_log import Event
 from tests.cli.conftest import Start
-from tests.cli.test_launch import FAST, NO_ETCD, write
+from tests.support.launch_scripts import FAST, NO_ETCD, write
 
 ALWAYS_HEALTHY = ("--healthy-after", "0.001")
 TRAINS = """

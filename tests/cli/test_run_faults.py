@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.cli.conftest import alive, eventually
-from tests.cli.test_run_nodes import SHARDED, WAITS, finish, lives, node, reaches, trains  # noqa: F401
+from tests.support.nodes import SHARDED, WAITS, finish, lives, node, reaches, trains  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.usefixtures("fork_server"), pytest.mark.slow, pytest.mark.timeout(400)]

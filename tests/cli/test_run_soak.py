@@ -20,7 +20,7 @@ import pytest
 from ftkit.cli.main import main
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.guardian import die_with_parent
-from tests.cli.test_run_nodes import SHARDED, send
+from tests.support.nodes import SHARDED, send
 
 NUM_FAULTS, NODES, NPROC = 30, 3, 2
 UNSHARE = ["unshare", "--map-root-user", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -17,7 +17,7 @@ from torch.distributed import TCPStore
 
 from ftkit.core.protocol import SCHEMA
 from ftkit.etcd.client import Etcd, EtcdSettings
-from tests.transport.test_pg import make_groups, member_of, size_of, state
+from tests.support.gloo_members import make_groups, member_of, size_of, state
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -295,7 +295,7 @@ def test_a_release_reads_the_records_of_a_failure_of_this_checkout(release, star
 PEER = """
 import sys, transport
 from torch.distributed import TCPStore
-from tests.transport.test_pg import Group, join_group, member_of, state
+from tests.support.gloo_members import Group, join_group, member_of, state
 group = Group(join_group(TCPStore("127.0.0.1", int(sys.argv[1]), is_master=False), 1, 2))
 with member_of(group) as member:
     member.publish("old", state(1.0))

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from ftkit.core.checkpoints import has_missed_resume
 from ftkit.core.heal_plan import plan
 from ftkit.core.model import BROKEN, FRESH, Version
-from tests.core.test_quorum import quorum
+from tests.support.quorums import quorum
 
 LOADED = Version(8, 100)
 

@@ -2,67 +2,18 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.core.model import Abort, Departed, JobConfig, Policy, Quorum, QuorumMember, Record, Ticket, Version
+from ftkit.core.model import Abort, Departed, JobConfig, Quorum, Ticket, Version
 from ftkit.dashboard import board as module
-from ftkit.dashboard.board import Board, Snapshot
+from ftkit.dashboard.board import Snapshot
 from ftkit.dashboard.health import NUM_FORMER
 from ftkit.dashboard.text import clip
 from ftkit.etcd.keys import Stats
-
-
-class Key(NamedTuple):
-    key: str
-    value: bytes | None
-    mod_revision: int = 1
-    create_revision: int = 1
-
-
-class Scene:
-    """A board together with a simulation of the etcd keys that it watches."""
-
-    def __init__(self, **limits: int) -> None:
-        self.board = Board("j", Policy(**limits))  # type: ignore[arg-type]
-        self.revision = 10
-        self.at = 1000.0
-
-    def list(self, values: dict[str, object], history: tuple[Key, ...] = ()) -> Snapshot:
-        keys = [self.key(name, value) for name, value in values.items()]
-        self.board.listed(keys, history, self.at)
-        return self.look()
-
-    def put(self, name: str, value: object, created: int | None = None) -> Snapshot:
-        self.board.changed([self.key(name, value, created)], self.at)
-        return self.look()
-
-    def key(self, name: str, value: object, created: int | None = None) -> Key:
-        self.revision += 1
-        raw = None if value is None else value if isinstance(value, bytes) else msgspec.json.encode(value)
-        return Key(f"/ftkit/j/{name}", raw, self.revision, self.revision if created is None else created)
-
-    def look(self, later: float = 0.0) -> Snapshot:
-        self.at += later
-        return self.board.snapshot(self.at, self.at + 4000.0)
-
-
-def record(name: str) -> Record:
-    secret = {"key": "hunter2"}
-    return Record(replica_id=name, incarnation="i", host="h", pid=7, transports=("h:1",), user_data=secret)
-
-
-def entries(*names: str, behind: tuple[str, ...] = ()) -> tuple[QuorumMember, ...]:
-    return tuple(QuorumMember(n, "i", Version(0, 0) if n in behind else Version(6, 50)) for n in names)
-
-
-def running(*names: str, **more: object) -> dict[str, object]:
-    quorum = Quorum(id=7, members=entries(*names), time=4900.0, reason="joined: t1")
-    return {"epoch": quorum, **{f"members/{n}": record(n) for n in names}, **more}
+from tests.support.board import Key, Scene, entries, past, record, running
 
 
 def states(snapshot: Snapshot) -> dict[str, str]:
@@ -129,11 +80,6 @@ def test_a_snapshot_contains_no_secrets() -> None:
     broken = Scene().list({"config": b'{"token": "s3cret-token", "schema": "s3cret"}', **running("t0", "t1")})
     assert broken.broken
     assert "s3cret" not in msgspec.json.encode(broken).decode()
-
-
-def past(number: int, *names: str) -> Key:
-    quorum = Quorum(id=number, members=entries(*names), time=4000.0 + number)
-    return Key(f"/ftkit/j/timeline/{number:010d}", msgspec.json.encode(quorum))
 
 
 def test_past_quorums_come_from_the_history_and_new_ones_from_the_watch() -> None:

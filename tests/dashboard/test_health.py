@@ -3,7 +3,7 @@
 from ftkit.core.model import Departed, Finished, JobConfig, Quorum, Version
 from ftkit.dashboard.health import NUM_FORMER
 from ftkit.etcd.keys import Stats
-from tests.dashboard.test_board import Scene, entries, past, record, running
+from tests.support.board import Scene, entries, past, record, running
 
 
 def regroup(scene, number, *names):

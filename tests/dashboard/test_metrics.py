@@ -4,52 +4,25 @@ import json
 import re
 import sys
 import time
-from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from ftkit.core.goodput import Totals
-from ftkit.core.model import JobConfig, Policy
-from ftkit.core.stragglers import Straggler
+from ftkit.core.model import Policy
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.metrics import NUM_REPLICAS, exposition
 from ftkit.dashboard.server import Server
 from ftkit.dashboard.text import newest_checkpoint
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
-from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
-from ftkit.etcd.space import Space
+from ftkit.etcd.keys import NewestCheckpoint, encode
 from tests.dashboard.conftest import eventually
-from tests.dashboard.test_board import Scene, running
-from tests.dashboard.test_server import ask, server
+from tests.support.board import Scene
+from tests.support.dashboard_server import ask, server
+from tests.support.metrics import ROOT, busy_job, every_metric
 from tests.timing import limit
 
 __all__ = ["server"]
-
-ROOT = Path(__file__).parents[2]
 NASTY = 'a"\\{b}=<i>,é'
-
-
-def busy_job(*names):
-    """Return the keys of a job that has a value for every metric. Its last replica is a straggler."""
-    times = {"data_s": 0.1, "compute_s": 0.2, "wait_s": 0.15, "recovery_s": 0.05, "steps_per_s": 2.0}
-    times["transfer"] = (250, 1000)
-    keys = running(*names, config=JobConfig(expected_replicas=len(names) + 1, checkpoints=True))
-    keys["checkpoint"] = NewestCheckpoint(step=50, time=4990.0)
-    keys["spent"] = Totals(productive_s=90.0, lost_s={"failures": 10.0}, highest=60, time=5000.0)
-    for name in names:
-        times["bad_gradients"] = 3 if name == names[-1] else 0
-        slow = Straggler(slowdown=1.3, cost=0.2, cause="data") if name == names[-1] else None
-        keys[f"stats/{name}"] = Stats(
-            replica_id=name, incarnation="i", time=5000.0, epoch=7, step=60, straggler=slow, **times
-        )
-    return keys
-
-
-def every_metric(*names):
-    scene = Scene()
-    scene.list(busy_job(*names))
-    return exposition(scene.board.snapshot(1000.0, 5000.0, space=Space(100, 400)), "")[0]
 
 
 def series(text):

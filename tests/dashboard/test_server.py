@@ -2,38 +2,17 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
 import socket
-from collections.abc import Iterator
-from functools import partialmethod
 
 import pytest
 
-from ftkit.core.model import Policy
-from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.server import Server, _Handler
 from ftkit.errors import ConfigError
-from ftkit.etcd.client import Etcd
+from tests.support.dashboard_server import ask, server
 
-
-@pytest.fixture
-def server(training: None, etcd: Etcd, job: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    # With the default interval, each test would wait half a second for the server to stop.
-    monkeypatch.setattr(Server, "serve_forever", partialmethod(Server.serve_forever, poll_interval=0.01))
-    with Feed(etcd, job, Policy()) as feed, Server("127.0.0.1", 0, feed, ("board.example.org",)) as running:
-        yield running
-
-
-def ask(server: Server, path: str, method: str = "GET", **headers: str) -> tuple[int, dict[str, str], bytes]:
-    connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=20)
-    try:
-        connection.request(method, path, headers={k.replace("_", "-"): v for k, v in headers.items()})
-        response = connection.getresponse()
-        return response.status, dict(response.getheaders()), response.read()
-    finally:
-        connection.close()
+__all__ = ["server"]
 
 
 def raw(server: Server, request: bytes) -> socket.socket:

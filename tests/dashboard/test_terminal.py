@@ -12,8 +12,8 @@ from ftkit.core.model import Policy
 from ftkit.dashboard.board import Board
 from ftkit.dashboard.terminal import screen, sparkline
 from ftkit.etcd.keys import Stats
-from tests.dashboard.test_board import Key, Scene, past, record, running
-from tests.dashboard.test_metrics import busy_job
+from tests.support.board import Key, Scene, past, record, running
+from tests.support.metrics import busy_job
 
 
 def drawn(scene: Scene, height: int = 40, width: int = 120) -> list[str]:

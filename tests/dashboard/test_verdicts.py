@@ -26,7 +26,7 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.etcd.space import Space
 from tests.dashboard.logs import own, quorum
-from tests.dashboard.test_board import Scene, running
+from tests.support.board import Scene, running
 
 END = Version(7, 60)
 

@@ -8,7 +8,8 @@ from accelerate import DataLoaderConfiguration
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Sampler
 
 from tests.data.jobs import Script
-from tests.data.test_batches import Job
+from tests.support.batches import Job
+from tests.support.counters import plain
 
 SIZE = 16
 
@@ -61,10 +62,6 @@ def loader_of(kind, role):
     if role == "sampler":
         return DataLoader(range(SIZE), 2, sampler=part)
     return DataLoader(ChainDataset([part]) if role == "nested" else part, 2)
-
-
-def plain(loader, epochs=4):
-    return [x for _ in range(epochs) for batch in loader for x in batch.tolist()]
 
 
 each_kind = pytest.mark.parametrize("kind", [AtStart, WithUnusedSetter, AtEnd, InPlace, Drawing])

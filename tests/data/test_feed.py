@@ -11,7 +11,7 @@ import ftkit
 from ftkit.core.triage import Data
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
-from tests.data.test_batches import CASES, case
+from tests.support.batches import CASES, case
 
 __all__ = ["replicas"]
 

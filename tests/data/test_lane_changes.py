@@ -16,7 +16,7 @@ from ftkit.data.lanes.table import LaneTable
 from ftkit.errors import JobMismatch
 from scripts.lanes import write_files
 from tests.data.jobs import Script
-from tests.data.test_lanes import Rank
+from tests.support.lanes import Rank
 
 
 def rows(files):

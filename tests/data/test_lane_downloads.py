@@ -16,7 +16,7 @@ from ftkit.data.lanes import archives
 from ftkit.data.lanes.reader import CHECKED, POINT_EVERY
 from ftkit.errors import DataError
 from scripts.lanes import write_files
-from tests.data.test_lanes import Counting, Rank
+from tests.support.lanes import Counting, Rank
 
 
 class Dropping(http.server.BaseHTTPRequestHandler):

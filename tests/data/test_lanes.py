@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 import datasets
-import numpy as np
 import pytest
 import torch
 import webdataset as wds
@@ -16,41 +15,17 @@ from torch.utils.data import DataLoader
 
 from ftkit import Lanes
 from ftkit.data.lanes.reader import CHECKED, POINT_EVERY, warn_once
-from ftkit.data.lanes.source import LanedSource, laned_loader
-from ftkit.data.ledger import Place
+from ftkit.data.lanes.source import laned_loader
 from ftkit.errors import ConfigError, DataError, JobMismatch
 from scripts.lanes import pack, stream_of, write_files
+from tests.support.lanes import Counting, Rank
 
-ME = ("a", 0)
 KINDS = pytest.mark.parametrize("kind", ["parquet", "tar"])
 
 
 @pytest.fixture(autouse=True)
 def warn_again():
     warn_once.cache_clear()
-
-
-class Rank:
-    """The only rank of a job, which may continue from the state of an earlier one."""
-
-    def __init__(self, lanes, size=2, after=None, resumes=False, **options):
-        self.source = LanedSource(DataLoader(lanes, size, **options), lambda own: [own], lambda *_: None)
-        if after is not None:
-            self.source.load(after.source.save(), is_resume=resumes)
-        self.trained = [*after.trained] if after else []
-
-    def train(self, steps=10**6, epoch=0):
-        try:
-            for _ in range(steps):
-                _, owners, is_last, batch, *_ = self.source.deal(Place(epoch), [ME], ME)
-                assert owners == [ME]
-                self.source.settle(Place(epoch, index=1), {"a"})
-                self.trained += (batch["cls"] if isinstance(batch, dict) else batch).tolist()
-                if is_last:
-                    break
-        finally:
-            self.source.close()
-        return self
 
 
 @KINDS
@@ -67,27 +42,6 @@ def test_a_shuffled_and_packed_stream_resumes_with_the_same_rows(tmp_path, kind,
     assert numbers != sorted(numbers) == [*range(186)]
     assert rank("e").train(5, epoch=1).trained != whole[:10]
     assert "a lane" not in caplog.text
-
-
-class Counting:
-    """An endless lane that can seek. With `ahead`, its state leaves out a buffer."""
-
-    reads = 0
-
-    def __init__(self, lane, num_lanes, ahead=0, extra=None):
-        self.at, self.ahead, self.extra = 0, ahead, extra
-
-    def state_dict(self):
-        return {"at": self.at + self.ahead, "extra": self.extra}
-
-    def load_state_dict(self, state):
-        self.at = state["at"]
-
-    def __iter__(self):
-        while True:
-            Counting.reads += 1
-            self.at += 1
-            yield torch.tensor([self.at, random.random(), np.random.rand(), torch.rand(())])
 
 
 @pytest.mark.slow

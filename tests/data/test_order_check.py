@@ -16,7 +16,7 @@ from ftkit.errors import ConfigError, JobMismatch
 from ftkit.runtime.step.channel import Channel
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
-from tests.data.test_counters import plain
+from tests.support.counters import plain
 
 __all__ = ["replicas"]
 

@@ -3,25 +3,11 @@
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Sampler
+from torch.utils.data import ChainDataset, DataLoader, Sampler
 
 from ftkit.data.positions import OwnPositions, parts_of
 from tests.data.jobs import Script
-
-
-class Seeking(IterableDataset):
-    start = at = 0
-
-    def state_dict(self):
-        return {"at": self.at}
-
-    def load_state_dict(self, state):
-        self.start = state["at"]
-
-    def __iter__(self):
-        for number in range(self.start, 12):
-            self.at = number + 1
-            yield number
+from tests.support.seeking import Seeking
 
 
 @pytest.mark.parametrize("way", ["object", "methods", "functions", "nested"])

@@ -1,6 +1,5 @@
 """A loader that reads up to the job's position does not count as hung, and notices other data."""
 
-import random
 import time
 
 import pytest
@@ -12,6 +11,7 @@ from ftkit.errors import JobMismatch
 from ftkit.runtime.activity.progress import ProgressReporter
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
+from tests.support.number_stream import Numbers
 
 __all__ = ["replicas"]
 
@@ -37,14 +37,6 @@ def test_the_keeper_sees_progress_after_each_slow_batch_of_a_replay(replicas, mo
 
     assert replicas(1, run) == [5]
     assert len(set(seen)) == 6
-
-
-class Numbers(IterableDataset):
-    def __init__(self, numbers, noise=0.0):
-        self.numbers, self.noise = numbers, noise
-
-    def __iter__(self):
-        return (number + self.noise * random.Random().random() for number in self.numbers)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from ftkit.data.batches import Batches
 from ftkit.errors import ConfigError
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
-from tests.data.test_replay import Numbers
+from tests.support.number_stream import Numbers
 
 __all__ = ["replicas"]
 

@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from tests.data.jobs import Script
-from tests.data.test_batches import Job, samples
+from tests.support.batches import Job, samples
 
 DATA = range(24)
 

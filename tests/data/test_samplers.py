@@ -16,7 +16,7 @@ from ftkit.data import order, ranks
 from ftkit.data.randomness import Randomness, decode, encode
 from ftkit.data.streamed import StreamedSource
 from tests.data.jobs import Script
-from tests.data.test_batches import CASES, Job, case
+from tests.support.batches import CASES, Job, case
 
 
 def in_turn(of_ranks):

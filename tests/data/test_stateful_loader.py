@@ -7,7 +7,7 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 from ftkit.errors import ConfigError
 from tests.data.jobs import Script
-from tests.data.test_positions import Seeking
+from tests.support.seeking import Seeking
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:.*fork")
 

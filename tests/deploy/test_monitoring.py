@@ -23,10 +23,10 @@ from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
 from tests.conftest import wait_until
 from tests.dashboard import logs
-from tests.dashboard.test_board import entries, running
-from tests.dashboard.test_metrics import ROOT, every_metric
 from tests.deploy.programs import TOOLS, from_conda, from_debian
 from tests.runtime.conftest import cluster
+from tests.support.board import entries, running
+from tests.support.metrics import ROOT, every_metric
 
 __all__ = ["cluster"]
 pytestmark = pytest.mark.deploy

@@ -16,8 +16,8 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import encode
 from ftkit.etcd.space import read_space
 from tests.conftest import wait_until
-from tests.dashboard.test_board import running
 from tests.keeper.conftest import World
+from tests.support.board import running
 
 QUOTA = 8 << 20
 

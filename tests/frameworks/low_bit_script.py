@@ -18,7 +18,7 @@ import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 
 sys.path.append(str(Path(__file__).parents[2]))
-from tests.runtime.state.test_low_bit import INPUT, build, train, uncompiled
+from tests.support.low_bit import INPUT, build, train, uncompiled
 
 STEPS = 8
 loop, kind = sys.argv[-2:]

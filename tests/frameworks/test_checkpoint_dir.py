@@ -14,8 +14,8 @@ from ftkit.checkpoint.store import CheckpointStore
 from ftkit.cli.main import main
 from tests.frameworks.checkpoint_script import SAMPLES, build
 from tests.frameworks.conftest import FRAMEWORKS
-from tests.runtime.checkpoints.test_checkpoints import Job, last_step, resumed_at
 from tests.runtime.cluster import Cluster, Group
+from tests.support.checkpoint_job import Job, last_step, resumed_at
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -10,8 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ftkit.cli.main import main
-from tests.runtime.checkpoints.test_edits import Script, documented
-from tests.transformers.test_hugging_face_alone import Crash, make_trainer
+from tests.frameworks.crashes import Crash
+from tests.support.edited_script import Script, documented
+from tests.support.hugging_face import make_trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")]
 

@@ -14,8 +14,8 @@ import ftkit
 from ftkit.errors import ConfigError
 from ftkit.manager import state_of
 from tests.algorithms.conftest import replicas
-from tests.frameworks.test_loops import Crash, fail, once, run, script
-from tests.loop.test_loop_calls import save_and_crash, sgd, weights
+from tests.support.loop_calls import save_and_crash, sgd, weights
+from tests.support.loops import Crash, fail, once, run, script
 
 __all__ = ["replicas", "script"]
 

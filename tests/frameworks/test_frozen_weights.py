@@ -11,7 +11,7 @@ import ftkit
 from ftkit.loop import host_savepoint
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
 from tests.emulator.control import costs, emulated
-from tests.frameworks.test_loops import fail, once
+from tests.support.loops import fail, once
 
 WIDTH = 128
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]

@@ -7,7 +7,7 @@ import csv
 import pytest
 import torch
 
-from tests.transformers.test_hugging_face_alone import make_trainer
+from tests.support.hugging_face import make_trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning issues warnings
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -18,21 +17,17 @@ import ftkit
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import passes_of, state_of
 from ftkit.runtime.checkpoints.contents import Reason
+from tests.support.loops import DATA, Crash, Hook, fail, once, run, script
+
+__all__ = ["script"]
 
 # torch warns if a job's very first step fails, because the scheduler then steps before the optimizer.
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-
-DATA = torch.arange(8.0)[:, None] / 8
-Hook = Callable[[Any, str], None]
 
 
 class Stream(IterableDataset):
     def __iter__(self):
         return iter(DATA)
-
-
-class Crash(Exception):
-    pass
 
 
 def loader_of(kind: str) -> DataLoader:
@@ -74,21 +69,6 @@ def train(
             stats["ended"][epoch] = stats["steps"]
             at(manager, f"end {epoch}")
     return [p.item() for p in model.parameters()], stats, optimizer.param_groups[0]["lr"]
-
-
-def once(*points: str, do: Callable[[Any], object]) -> Hook:
-    left = set(points)
-
-    def hook(manager: Any, point: str) -> None:
-        if point in left:
-            left.remove(point)
-            do(manager)
-
-    return hook
-
-
-def fail(manager: Any) -> None:
-    manager.report_error(RuntimeError("on purpose"))
 
 
 def crash(manager: Any) -> None:
@@ -191,24 +171,6 @@ def test_steps_ends_after_a_resume_beyond_its_total(tmp_path: Path) -> None:
     _, *result = count_steps(5, checkpoint_dir=tmp_path)
     assert count_steps(3, checkpoint_dir=tmp_path) == ([], *result)
     assert count_steps(7, checkpoint_dir=tmp_path) == ([5, 6], *count_steps(7)[1:])
-
-
-@pytest.fixture
-def script() -> Any:
-    """Return a manager, an unprepared model and its optimizer."""
-    model = nn.Linear(1, 1)
-    with ftkit.Manager(alone=True) as manager:
-        yield manager, model, torch.optim.SGD(model.parameters(), lr=0.1)
-
-
-def run(model: nn.Module, optimizer: Any, batches: Any) -> list[float]:
-    seen = []
-    for x in batches:
-        optimizer.zero_grad()
-        model(x).mean().backward()
-        optimizer.step()
-        seen += x.flatten().tolist()
-    return seen
 
 
 def test_a_script_with_its_own_checkpoint_names_its_first_epoch_and_step(script: Any) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.generated.job import IMPORTS
 from tests.runtime import warm
-from tests.test_docs import run_alone
+from tests.support.alone import run_alone
 
 SETUPS = {
     "plain": """

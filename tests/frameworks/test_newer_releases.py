@@ -13,8 +13,8 @@ import ftkit
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
 from ftkit.runtime.private_names import NAMES, TESTED, check_once, check_private_names
-from tests.frameworks.test_private_interfaces import FTKIT, INHERITED, USED, private_uses
-from tests.test_private_interfaces import DEDICATED
+from tests.support.dedicated_files import DEDICATED
+from tests.support.private_uses import FTKIT, INHERITED, USED, private_uses
 
 UNCHECKED = {
     "They are Python's.": "_exit _getframe _popen _py_warnings _start_method _target",

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.loop.pace import Batch, Pace, Rest
-from tests.frameworks.test_loops import DATA, Crash, fail, once
+from tests.support.loops import DATA, Crash, fail, once
 
 SCHEDULES = {
     "polynomial": lambda optimizer: LambdaLR(optimizer, lambda step: (1 - step / 12) ** 0.9),

@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import ftkit
-from tests.lab.test_pages import snippets
+from tests.support.pages import snippets
 
 
 def follow(word, **variables):

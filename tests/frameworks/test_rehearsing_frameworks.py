@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.runtime.cluster import Cluster
-from tests.runtime.joining.test_rehearsal import SCRIPT, rehearse_and_join
+from tests.support.rehearsing import SCRIPT, rehearse_and_join
 
 
 @pytest.mark.slow

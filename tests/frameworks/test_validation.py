@@ -15,8 +15,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ftkit.runtime import validation
-from tests.runtime.checkpoints.test_resume import stored
-from tests.runtime.test_validation import Killed
+from tests.support.resuming import stored
+from tests.support.validating import Killed
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning issues warnings
 

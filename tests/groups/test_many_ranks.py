@@ -15,7 +15,7 @@ import pytest
 from ftkit.cli.checks import open_files
 from ftkit.groups.store import RendezvousStore, split_address
 from tests.conftest import wait_until
-from tests.groups.test_store import meet
+from tests.support.store import meet
 from transport import net
 
 

@@ -13,8 +13,8 @@ import pytest
 
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import sockets
-from ftkit.groups.link import StoreLink
 from ftkit.groups.store import RendezvousStore, join_address, split_address, without_token
+from tests.support.store import meet, meet_as
 from transport import net
 
 
@@ -62,16 +62,6 @@ def test_a_malformed_address_is_refused(address: str) -> None:
 @pytest.mark.parametrize("host", ["10.0.0.1", "::1", "trainer-0"])
 def test_addresses_survive_being_written_and_read(host: str) -> None:
     assert split_address(join_address(host, 29500)) == (host, 29500)
-
-
-def meet(store: RendezvousStore, prefix: str, rank: int, size: int) -> StoreLink:
-    return meet_as(store.address, prefix, rank, size)
-
-
-def meet_as(address: str, prefix: str, rank: int, size: int) -> StoreLink:
-    link = StoreLink(address)
-    link.join(prefix, rank, size, time.monotonic() + 10)
-    return link
 
 
 def test_published_values_are_deleted_when_the_last_member_leaves() -> None:

@@ -6,8 +6,6 @@ import json
 import os
 import runpy
 import signal
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,21 +16,7 @@ from ftkit.config import Settings
 from ftkit.etcd.embedded import find_etcd
 from ftkit.lab.journal import Line
 from tests.conftest import wait_until
-
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "chaos.py"
-LONG_S = 170.0
-
-
-def chaos(*words: object, timeout_s: float = LONG_S) -> subprocess.CompletedProcess[str]:
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    return subprocess.run(
-        [sys.executable, str(SCRIPT), *map(str, words)],
-        env=kept,
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
+from tests.support.chaos_script import SCRIPT, chaos
 
 
 @pytest.mark.timeout(180)

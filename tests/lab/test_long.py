@@ -9,7 +9,7 @@ import pytest
 
 from ftkit.lab.faults.kinds import DEFAULT, OF_THREE, PARTITIONS, STAGES, TAKES_TWO
 from ftkit.lab.faults.netns import missing
-from tests.lab.test_chaos_script import chaos
+from tests.support.chaos_script import chaos
 
 LONG_S = 840.0
 pytestmark = [pytest.mark.long, pytest.mark.timeout(LONG_S + 60), pytest.mark.usefixtures("fork_server")]

@@ -14,21 +14,10 @@ import torch
 from ftkit.cli.main import main
 from ftkit.etcd.ports import free_port
 from tests.conftest import install_apart
+from tests.support.pages import DOCS, clean_environment, snippets
 
 pytestmark = pytest.mark.usefixtures("fork_server")
-
-DOCS = Path(__file__).resolve().parents[2] / "docs"
 FIRST = "first-script.md"
-
-
-def snippets(page: str, language: str = "python") -> list[str]:
-    text = (DOCS / page).read_text(encoding="utf-8")
-    return re.findall(rf"^```{language}\n(.*?)^```", text, flags=re.S | re.M)
-
-
-def clean_environment(**more: str) -> dict[str, str]:
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_", "SLURM_"))}
-    return {**kept, **more}
 
 
 def run_alone(script: str, folder: Path) -> str:

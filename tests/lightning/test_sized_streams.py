@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ftkit.lightning import FtkitStrategy
-from tests.lightning.test_lightning_alone import Module, lightning
+from tests.support.lightning_module import Module, lightning
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
 

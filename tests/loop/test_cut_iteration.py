@@ -8,7 +8,7 @@ import torch
 import ftkit
 from ftkit.core import rank
 from tests.conftest import wait_until
-from tests.loop.test_undone_batch import LOADERS, Turns, by_epochs
+from tests.support.turns import LOADERS, Turns, by_epochs
 
 
 @pytest.mark.parametrize(("limit_s", "updates"), [(0.0, 7), (100.0, 9)])

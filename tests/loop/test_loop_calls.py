@@ -17,22 +17,10 @@ from ftkit.loop import repeats
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.contents import Reason
 from tests.algorithms.conftest import replicas
-from tests.frameworks.test_loops import DATA, Crash, fail, once, run, script
+from tests.support.loop_calls import save_and_crash, sgd, weights
+from tests.support.loops import DATA, Crash, fail, once, run, script
 
 __all__ = ["replicas", "script"]
-
-
-def sgd(model):
-    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-
-
-def weights(*models):
-    return [sorted((name, p.tolist()) for name, p in model.state_dict().items()) for model in models]
-
-
-def save_and_crash(manager):
-    assert manager.save_checkpoint()
-    raise Crash
 
 
 def replace_head(net, optimizer):

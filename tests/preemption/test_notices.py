@@ -15,11 +15,11 @@ import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from tests.conftest import wait_until
 from tests.preemption.isolation import isolated
-from tests.preemption.test_generated import Case, Hosts
-from tests.runtime.checkpoints.test_checkpoints import last_step
-from tests.runtime.checkpoints.test_resume import train
 from tests.runtime.cluster import Cluster
-from tests.runtime.test_validation import reasons
+from tests.support.checkpoint_job import last_step
+from tests.support.preemptions import Case, Hosts
+from tests.support.resuming import train
+from tests.support.validating import reasons
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.preemption.test_generated import Case, Hosts
 from tests.runtime.cluster import Cluster
+from tests.support.preemptions import Case, Hosts
 
 SCRIPT = """
 import signal, sys, time, torch, ftkit

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.preemption.test_generated import Case, Hosts
-from tests.runtime.checkpoints.test_checkpoints import last_step
 from tests.runtime.cluster import Cluster
+from tests.support.checkpoint_job import last_step
+from tests.support.preemptions import Case, Hosts
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 

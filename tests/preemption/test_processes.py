@@ -13,7 +13,7 @@ import pytest
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from tests.conftest import wait_until
-from tests.preemption.test_generated import send, with_descendants
+from tests.support.preemptions import send, with_descendants
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.usefixtures("fork_server")]
 

@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.runtime.state import rewind
-from tests.runtime.checkpoints.test_resume import stored
-from tests.runtime.test_validation import Killed, short_pause, validate_until
+from tests.support.resuming import stored
+from tests.support.validating import Killed, short_pause, validate_until
 
 __all__ = ["short_pause"]
 pytestmark = pytest.mark.filterwarnings("default")  # Lightning issues warnings

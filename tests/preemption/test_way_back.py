@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from ftkit.checkpoint import store
-from tests.runtime.checkpoints.test_resume import stored, train
+from tests.support.resuming import stored, train
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from ftkit.config.addresses import is_assigned
 from ftkit.lab.faults.netns import Machines, missing
-from tests.runtime.test_partition import etcd_on
+from tests.support.host_etcd import etcd_on
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import torch
 
 import ftkit
 from ftkit.errors import ConfigError
-from tests.lab.test_pages import clean_environment
-from tests.runtime.test_setup import start
+from tests.support.pages import clean_environment
+from tests.support.setup_script import start
 
 __all__ = ["start"]
 

@@ -14,8 +14,8 @@ import pytest
 import ftkit
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.runtime.exit_code import failed_exit
-from tests.runtime.checkpoints.test_resume import backward, build, stored, train
 from tests.runtime.cluster import Cluster
+from tests.support.resuming import backward, build, stored, train
 
 CODES = [(1, False), ("loss is NaN", False), ("", False), (None, True), (75, True), (143, True)]
 

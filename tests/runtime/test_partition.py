@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import signal
 import subprocess
@@ -12,28 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.etcd.embedded import find_etcd
 from ftkit.keeper.processes import process_state
 from ftkit.lab.faults.netns import Machines, missing
 from ftkit.lab.faults.orders import Order
 from tests.runtime.cluster import Cluster, Group
+from tests.support.host_etcd import etcd_on
 
 MakeCluster = Callable[..., Cluster]
-
-
-@contextlib.contextmanager
-def etcd_on(machines: Machines, host: str, folder: Path) -> Iterator[str]:
-    """Run etcd on a machine and return its URL."""
-    url = f"http://{machines.address(host)}:2379"
-    flags = [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--log-level=error"]
-    words = machines.command(host, str(find_etcd()), f"--data-dir={folder / 'etcd'}", *flags)
-    with (folder / "etcd.log").open("wb") as log:
-        process = subprocess.Popen(words, stdout=log, stderr=log)
-    try:
-        yield url
-    finally:
-        process.kill()
-        process.wait()
 
 
 @pytest.fixture

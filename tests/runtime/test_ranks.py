@@ -10,13 +10,10 @@ import pytest
 
 from ftkit.lab.faults.orders import Order
 from tests.runtime.cluster import TRAINER, Cluster, Group
+from tests.support.ranks import start_group
 from tests.timing import limit
 
 MakeCluster = Callable[..., Cluster]
-
-
-def start_group(c: Cluster, name: str, *args: object, inside: bool = False) -> list[Group]:
-    return c.start_ranks(name, "--period-ms", 20, *args, inside=inside)
 
 
 @pytest.mark.slow

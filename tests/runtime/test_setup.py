@@ -10,20 +10,12 @@ from pathlib import Path
 import pytest
 
 import ftkit
+from tests.support.setup_script import start
 from tests.timing import limit
 
+__all__ = ["start"]
+
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def start(etcd_url, job, fork_server):
-    with ExitStack() as stack:
-
-        def create(name, **more):
-            settings = {"etcd": etcd_url, "job": job, "expected_replicas": 2, "handle_sigterm": False}
-            return stack.enter_context(ftkit.Manager(replica_id=name, **settings | more))
-
-        yield create
 
 
 def test_the_writer_of_the_setup_stays_the_writer_and_a_joiner_waits_for_nobody(start):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
-import pickle
 import signal
 import time
 from collections.abc import Callable
@@ -15,37 +13,12 @@ import pytest
 import torch
 
 import ftkit
-from ftkit.checkpoint.store import CheckpointStore
-from ftkit.runtime import validation
-from tests.runtime.checkpoints.test_checkpoints import Job, resumed_at
-from tests.runtime.checkpoints.test_resume import backward, build, plain_torch, stored, train
 from tests.runtime.cluster import Cluster
+from tests.support.checkpoint_job import Job, resumed_at
+from tests.support.resuming import backward, build, plain_torch, stored, train
+from tests.support.validating import Killed, reasons, short_pause, validate_until
 
-
-class Killed(BaseException):
-    """Stands for SIGKILL: ftkit saves nothing after an exception."""
-
-
-@pytest.fixture(autouse=True)
-def short_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(validation, "PAUSE_S", 0.0)
-
-
-def validate_until(model: torch.nn.Module, is_done: Callable[[], object]) -> None:
-    os.kill(os.getpid(), signal.SIGTERM)
-    model.eval()
-    deadline = time.monotonic() + 20
-    while not is_done():
-        assert time.monotonic() < deadline
-        with torch.inference_mode():
-            pickle.loads(pickle.dumps(copy.deepcopy(model)))(torch.ones(2, 4))
-            model(torch.ones(2, 4))
-        time.sleep(0.01)
-    model.train()
-
-
-def reasons(folder: Path) -> list[tuple[int, str]]:
-    return [(one.step, one.info["reason"]) for one in CheckpointStore(folder).checkpoints()]
+__all__ = ["short_pause"]
 
 
 @pytest.mark.parametrize("begins_step", [False, True])

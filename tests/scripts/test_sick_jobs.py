@@ -12,7 +12,7 @@ import pytest
 from ftkit.lab.collected import read
 from ftkit.lab.oracle.samples import samples_once
 from tests.cli.conftest import Running
-from tests.scripts.test_train_lm import SMALL, clean_environment, hashes
+from tests.support.train_lm import SMALL, clean_environment, hashes
 
 pytestmark = [pytest.mark.usefixtures("fork_server"), pytest.mark.slow, pytest.mark.timeout(800)]
 extended = pytest.mark.extended

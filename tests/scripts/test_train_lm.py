@@ -20,17 +20,12 @@ from ftkit.lab.journal import Tail
 from ftkit.lab.oracle.protocol import steps_rise_by_one
 from ftkit.lab.oracle.samples import samples_once
 from tests.cli.conftest import Running, eventually
+from tests.support.train_lm import SMALL, clean_environment, hashes
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "train_lm.py"
-SMALL = ("--width", 32, "--layers", 1, "--context", 32, "--batch-size", 4, "--eval-every", 0, "--hash")
 LONG_S = 90.0
-
-
-def clean_environment(**more: str) -> dict[str, str]:
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    return {**kept, "OMP_NUM_THREADS": "1", **more}
 
 
 @pytest.fixture
@@ -51,11 +46,6 @@ def launch(tmp_path: Path, etcd_url: str, job: str) -> Iterator[object]:
             running.signal(signal.SIGTERM)
             running.signal(signal.SIGTERM)
         running.wait(LONG_S)
-
-
-def hashes(running: Running) -> list[tuple[str, str]]:
-    """Return the (version, sha256) that each rank printed at the end."""
-    return re.findall(r"version (\d+-\d+) sha256 ([0-9a-f]{64})", "\n".join(running.out))
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import random
 
 from ftkit.core import quorum as core
 from ftkit.core.quorum import RETURN_S, Wait, decide
-from tests.core.test_quorum import POLICY, V, quorum, ticket, view
+from tests.support.quorums import POLICY, V, quorum, ticket, view
 
 SEEDS = range(2000)
 

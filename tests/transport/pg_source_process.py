@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch._C._distributed_c10d import TCPStore
 
-from tests.transport.test_pg import Group, join_group, state
+from tests.support.gloo_members import Group, join_group, state
 from transport import DistributedTransport
 from transport.pg import Group as PG
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.transport.test_pg import make_groups, member_of
+from tests.support.gloo_members import make_groups, member_of
 from transport import HTTPTransport, Progress, SourceError
 
 Make = Callable[..., HTTPTransport]

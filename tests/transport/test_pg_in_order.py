@@ -18,7 +18,7 @@ import pytest
 import torch
 
 from tests.conftest import wait_until
-from tests.transport.test_pg import make_groups, size_of, state
+from tests.support.gloo_members import make_groups, size_of, state
 from transport import DistributedTransport, Progress, pg
 
 Same = Callable[[Any, Any], None]

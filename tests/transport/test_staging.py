@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
+from tests.support.gloo_members import Job
 from tests.transport.proxy import Proxy
-from tests.transport.test_pg import Job
 from transport import HTTPTransport, TransportAborted, decode, encode
 from transport.state.staging import PIECE, RING, Ring, read_device
 

@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import load_file
 
 from ftkit.cli.main import main
-from tests.runtime.checkpoints.test_checkpoints import Job, resumed_at
+from tests.support.checkpoint_job import Job, resumed_at
 
 pytestmark = pytest.mark.slow
 

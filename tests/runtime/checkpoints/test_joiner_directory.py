@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 
-from tests.runtime.checkpoints.test_checkpoints import ENDLESS, Job, errors, run
 from tests.runtime.cluster import Group
 from tests.runtime.hung_mount import can_hang
+from tests.support.checkpoint_job import ENDLESS, Job, errors, run
 
 __all__ = ["run"]
 

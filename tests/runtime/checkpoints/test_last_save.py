@@ -9,8 +9,8 @@ import pytest
 from ftkit.core.checkpoints import patience_s
 from ftkit.dashboard.job import read
 from ftkit.etcd.client import Etcd, EtcdSettings
-from tests.runtime.checkpoints.test_checkpoints import Job, resumed_at, run
 from tests.runtime.cluster import Group
+from tests.support.checkpoint_job import Job, resumed_at, run
 
 __all__ = ["run"]
 

@@ -14,8 +14,8 @@ import pytest
 
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.lab.processes import keepers_of
-from tests.runtime.checkpoints.test_checkpoints import Job, errors, resumed_at, run
 from tests.runtime.cluster import Group
+from tests.support.checkpoint_job import Job, errors, resumed_at, run
 
 __all__ = ["run"]
 

@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from tests.runtime.checkpoints.test_checkpoints import run
+from tests.support.checkpoint_job import run
 
 __all__ = ["run"]
 

@@ -20,8 +20,8 @@ from ftkit.runtime import bootstrap
 from ftkit.runtime.checkpoints import snapshots
 from tests.compat import directories
 from tests.compat.programs import Net
-from tests.runtime.checkpoints.test_checkpoints import ENDLESS, errors, resumed_at, run, status
-from tests.runtime.checkpoints.test_resume import plain_torch, stored, train
+from tests.support.checkpoint_job import ENDLESS, errors, resumed_at, run, status
+from tests.support.resuming import plain_torch, stored, train
 
 __all__ = ["run"]
 

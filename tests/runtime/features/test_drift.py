@@ -15,7 +15,8 @@ from ftkit.config import Settings
 from ftkit.dashboard.job import read
 from ftkit.dashboard.status import report
 from tests.algorithms.conftest import replicas
-from tests.runtime.cluster import Cluster, Group
+from tests.runtime.cluster import Cluster
+from tests.support.equal_states import check_equal
 
 __all__ = ["replicas"]
 
@@ -29,17 +30,6 @@ def notes(etcd_url: str, job: str) -> dict[str, str]:
     with open_etcd(settings) as etcd:
         found = report(read(etcd, job), settings.policy(), now=time.monotonic(), wall=time.time())
     return {member.replica_id: member.note for member in found.members}
-
-
-def check_equal(c: Cluster, groups: list[Group]) -> None:
-    """Check that all replicas agree on every version after the last heal, and that none exited early."""
-    healed = max(event["at"] for g in groups for event in g.events("drifted"))
-    c.wait_together(groups, since=healed)
-    ends = c.finish(groups)  # a replica that sees the stop signal later may make one more step
-    assert len({(end["step"], end["hash"]) for end in ends}) == len({end["step"] for end in ends})
-    seen: dict[str, str] = {}
-    for row in (row for g in groups for row in g.commits(healed)):
-        assert seen.setdefault(row["version"], row["hash"]) == row["hash"]
 
 
 @pytest.mark.slow

@@ -14,8 +14,8 @@ import torch
 import ftkit
 from ftkit.runtime.state.generators import RandomGenerator
 from tests.runtime import random_trainer
-from tests.runtime.checkpoints.test_checkpoints import Job
 from tests.runtime.cluster import Cluster, Group
+from tests.support.checkpoint_job import Job
 
 MakeCluster = Callable[..., Cluster]
 

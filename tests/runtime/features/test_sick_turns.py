@@ -7,7 +7,7 @@ import torch
 
 import ftkit
 from ftkit.errors import ReplicaSick
-from tests.loop.test_undone_batch import Turns
+from tests.support.turns import Turns
 
 pytestmark = pytest.mark.slow
 

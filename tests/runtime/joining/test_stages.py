@@ -9,7 +9,7 @@ import pytest
 
 from ftkit.config import Settings
 from ftkit.errors import ConfigError
-from tests.runtime.joining.test_rehearsal import SCRIPT, is_undisturbed, rows
+from tests.support.rehearsing import SCRIPT, is_undisturbed, rows
 
 BIASED = """
 import logging, runpy, sys

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.local import test_rounds
 from tests.runtime.cluster import Cluster
+from tests.support.local_rounds import check, wait_rounds
 
 CHAIN = """
 import os, runpy, sys
@@ -95,9 +95,9 @@ def test_a_state_that_fits_no_receivers_tensors_is_forwarded(cluster, etcd_url, 
 def test_local_training_starts_from_a_forwarded_state(cluster, etcd_url) -> None:
     c = chain(cluster, etcd_url, "local_trainer.py")
     groups = [c.start(f"trainer-{i}") for i in range(3)]
-    test_rounds.wait_rounds(c, groups)
+    wait_rounds(c, groups)
     assert "FORWARDS" in groups[1].stderr()
-    test_rounds.check(c)
+    check(c)
 
 
 @pytest.mark.extended

@@ -11,8 +11,8 @@ import pytest
 import ftkit
 from ftkit.errors import ConfigError
 from tests.runtime.cluster import Cluster, Group
-from tests.runtime.features.test_drift import check_equal
-from tests.runtime.test_ranks import start_group
+from tests.support.equal_states import check_equal
+from tests.support.ranks import start_group
 
 MakeCluster = Callable[..., Cluster]
 WIDE = ("--width", 60_000, "--peers", "say")

@@ -19,15 +19,11 @@ from ftkit.cli.main import main
 from ftkit.errors import CheckpointMismatch, ConfigError, JobMismatch
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, materialize_optimizer_state
 from ftkit.runtime.state.registry import StateRegistry
+from tests.support.low_bit import build, train, uncompiled
 from transport import StateMismatch, decode, encode
 from transport.state.match import Examples
 
-INPUT = torch.linspace(-1, 1, 4 * 64).view(4, 64)
 KINDS = ["4-bit", "8-bit", "torchao 8-bit", "torchao 4-bit"]
-
-
-def uncompiled(function=None, **_):
-    return function or uncompiled
 
 
 @pytest.fixture(autouse=True)
@@ -35,34 +31,6 @@ def libraries(monkeypatch):
     """Ignore the libraries' warnings, and spare torchao's optimizers a compilation of many seconds."""
     monkeypatch.setattr(torch, "compile", uncompiled)
     warnings.simplefilter("ignore")
-
-
-def build(kind, seed):
-    """Return a model with a frozen, quantized layer, and a low-bit optimizer for its other layer."""
-    torch.manual_seed(seed)
-    head = nn.Linear(64, 128)  # The optimizers do not quantize the state of smaller shards.
-    if kind.startswith("torchao"):
-        from torchao import optim, quantization
-
-        base = nn.Sequential(nn.Linear(64, 64))
-        quantization.quantize_(base, quantization.Int8WeightOnlyConfig())
-        make = optim.AdamW8bit if "8" in kind else optim.AdamW4bit
-    else:
-        import bitsandbytes as bnb
-
-        eight = bnb.nn.Linear8bitLt(64, 64, has_fp16_weights=False)
-        base = (eight if "8" in kind else bnb.nn.Linear4bit(64, 64, compress_statistics=True)).to("cpu")
-        make = bnb.optim.AdamW8bit
-    return nn.Sequential(base.requires_grad_(False), head), make(head.parameters(), lr=0.01)
-
-
-def train(model, optimizer, steps):
-    for _ in steps:
-        optimizer.zero_grad()
-        model(INPUT).square().mean().backward()
-        optimizer.step()
-    with torch.no_grad():
-        return model(INPUT)
 
 
 def registry_of(**objects):

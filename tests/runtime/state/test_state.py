@@ -11,7 +11,7 @@ import torch
 
 from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime.cluster import Cluster
-from tests.runtime.test_ranks import start_group
+from tests.support.ranks import start_group
 
 MakeCluster = Callable[..., Cluster]
 

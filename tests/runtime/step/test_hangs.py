@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import json
 import signal
 import time
 from collections.abc import Callable
-from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -17,6 +15,7 @@ import ftkit
 from ftkit.cli.main import main
 from ftkit.errors import ConfigError
 from tests.runtime.cluster import Cluster, Group
+from tests.support.job_status import status
 from tests.timing import limit
 
 pytestmark = pytest.mark.slow
@@ -39,13 +38,6 @@ def stop(c: Cluster, group: Group, rank: int = 0, **order: object) -> float:
     new.write_text(json.dumps(order))
     new.replace(c.folder / f"stop-{group.replica_id}-{rank}")
     return time.monotonic()
-
-
-def status(c: Cluster) -> dict:
-    where = ["--etcd", c.env["FTKIT_ETCD"], "--job", c.env["FTKIT_JOB"]]
-    with redirect_stdout(io.StringIO()) as out:
-        main(["status", "--json", *where])
-    return json.loads(out.getvalue())
 
 
 @pytest.mark.parametrize(
