@@ -32,6 +32,8 @@ ALWAYS = {
     "test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_resumes",
     "test_several_replicas_refuse_shares_by_name",
     "test_a_child_that_exits_neither_leaves_the_job_nor_saves",
+    "test_a_sample_of_launches_trains_as_under_torchrun",
+    "test_two_experiments_in_one_etcd_never_merge_and_none_succeeds_untrained",
     "test_replicas_whose_samplers_divide_the_data_all_stop_before_the_first_commit",
     "test_hooks_that_build_data_take_effect_once_through_several_resumes",
     "test_a_round_and_a_tail_survive_the_loss_of_a_replica",
