@@ -126,11 +126,11 @@ class Manager(ours.Manager):
             return self.start_step()
 
     def wait_quorum(self) -> None:
-        """Do nothing.
+        """Wait until the manager's process group is ready, so that the script can use it in this step.
 
-        torchft waits here until it knows which replicas take part in the step. ftkit already knows that when
-        the step begins.
+        If the group cannot form, the quorum fails, and the operations of the group raise GroupError.
         """
+        self._engine.step.wait_for_group()
 
     def should_commit(self, timeout: object = None) -> bool:
         """Agree with the other replicas on whether the step succeeded, and return True if it did.
