@@ -10,6 +10,7 @@ replica's gradient, so the step is aborted and all replicas repeat it.
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 from ftkit.data.feed import Feed
@@ -480,26 +481,30 @@ class Cursor(Feed):
             self.lost = True
             self._runtime.break_off_backward()
 
-    def on_quorum(self) -> None:
-        """Agree with the other replicas on how to read the data, in the first step of each quorum.
+    def opening_ballot(self) -> Sequence[int]:
+        """Return how this replica reads the data, in the first step of each quorum."""
+        own = self._own, least_of(self._at_once), self._habit, _ANY - self._together
+        return [*own, *super().opening_ballot()]
 
-        The replicas agree on the number of samples per step, and on how the script accumulates gradients.
+    def read_opening(self, reduced: Sequence[int]) -> None:
+        """Agree on the number of samples per step, and on how the script accumulates gradients.
+
         Each replica also tells the others which samples it has skipped, so that nobody draws those samples
         again.
         """
+        takes, least, habit, known, *rest = reduced
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
         if self._runtime.shardings_differ():  # replica groups may have different numbers of ranks
-            self.takes = self._runtime.highest(self._own) or self._own
-            self._least = self._runtime.highest(least_of(self._at_once)) or None
-        if habit := self._runtime.highest(self._habit):
+            self.takes, self._least = takes or self._own, least or None
+        if habit:
             self._accumulates = habit == _SEVERAL
             if self._habit:  # otherwise this member has just joined
                 self._habit = habit  # this member may have had a gradient when it skipped a batch
-        if known := self._runtime.highest(_ANY - self._together):
+        if known:
             self._together = _ANY - known
-        super().on_quorum()
+        super().read_opening(rest)
 
     def _warn_of_equal_samples(self) -> None:
         shards = max((replica.num_shards for replica in self._passes.replicas), default=1)

@@ -11,7 +11,7 @@ adapter runs the batches again for as long as `must_repeat` holds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -82,7 +82,6 @@ class Iterations(Feature):
     def cover(self, runtime: AdapterInterface, parts: Callable[[], Iterable[Any]]) -> None:
         """Include `parts()` and the objects in `state` in each savepoint. Until then, none is taken."""
         self._parts.append(lambda: [*parts(), *filter(_is_undone, runtime.objects().values())])
-        runtime.on_quorum(lambda: self._follow_heal(runtime))
 
     @property
     def must_repeat(self) -> bool:
@@ -211,9 +210,13 @@ class Iterations(Feature):
             self._save()
             self._machine.fail()
 
-    def _follow_heal(self, runtime: AdapterInterface) -> None:
+    def opening_ballot(self) -> Sequence[int]:
+        """Return whether a heal has left this replica without a savepoint, if the script has savepoints."""
+        return [self._was_healed] if self._parts else ()
+
+    def read_opening(self, reduced: Sequence[int]) -> None:
         """Discard the savepoint on all replicas if a heal has left one of them without it."""
-        if runtime.highest(int(self._was_healed)):
+        if any(reduced):
             if self._machine.is_repeated:
                 self._warn(_NOT_REPEATED)
             self._machine.close()
