@@ -128,6 +128,9 @@ class Feature:
     def before_join(self) -> None:
         """Act once after the script's setup, before this rank copies any state or requests a quorum."""
 
+    def before_entering(self, quorum: Quorum) -> None:
+        """Prepare a planned quorum on a background thread. The members train on until this method returns."""
+
     def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
         """Return a context in which this rank requests a quorum and waits for it."""
         return nullcontext()

@@ -86,6 +86,30 @@ def death_in_backward(place: Place, settings: dict[str, Any], device: str, folde
     return told
 
 
+def first_heal(place: Place, settings: dict[str, Any], device: str) -> list[str]:
+    """Return the calls on the process group and of the state's callbacks, up to the end of the first step."""
+    model = blocks().to(device)
+    divided = by_fsdp(model, init_device_mesh(device, (place.ranks,)))
+    calls: list[str] = []
+    group = recording_group(device, calls)
+
+    def slowly(*arguments: Any, configure: Any = group.configure, **options: Any) -> None:
+        configure(*arguments, **options)
+        time.sleep(0.5)  # The transfer ends first.
+        calls.append("created")
+
+    group.configure = slowly  # type: ignore[method-assign]
+    with manager(settings | {"expected_replicas": place.groups}, pg=group) as m:
+        m.register_state_dict_fn("model", model.load_state_dict, model.state_dict)
+        m.register_state_dict_fn("calls", lambda _: calls.append("load"), lambda: calls.append("save") or 0)
+        ftkit.replicate(m, model, bucket_bytes=BUCKET)
+        m.start_step()
+        calls.append("forward")
+        divided.backward(torch.randn(ROWS, WIDTH, device=device))
+        assert m.should_commit()
+    return calls
+
+
 def death_at_the_gate(place: Place, settings: dict[str, Any], device: str) -> dict[str, Any]:
     """Kill the last group while the others create their first communicator, and return their first step."""
     model = blocks().to(device)

@@ -24,11 +24,25 @@ def test_a_sharded_group_creates_its_communicator_after_the_backward_pass(
         assert all(told["committed"]), "the step is still salvaged"
         for step, calls in enumerate(told["calls"]):
             assert "reduce on the salvager" not in calls
-            if step in (0, cases.FAULT_STEP):
+            if step == cases.FAULT_STEP:
                 assert calls[:3] == ["last layer", "create", "reduce"]
+            elif step == 0:  # The initial heal has created it.
+                assert calls[:2] == ["create", "reduce"]
             else:
                 assert calls[0] == "reduce", "later steps overlap the all-reduce with the backward pass"
     assert [told["weights"] for told in survivors[:2]] == [told["weights"] for told in survivors[2:]]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_a_heal_creates_the_communicator_between_the_callbacks_of_the_state(
+    device: str, tmp_path: Path, etcd_url: str
+) -> None:
+    """The transfer hides the initialization, but a callback may run the script's own collectives."""
+    with closing(World(tmp_path, etcd_url, groups=2, ranks=2, device=device)) as world:
+        for number, calls in enumerate(world.run(cases.first_heal, device)):
+            following = ["load", "forward"] if number >= 2 else ["forward", "reduce"]
+            assert calls[calls.index("create") - 1 :][:5] == ["save", "create", "created", *following]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ these ranks can always agree on what to do next.
 
 Creating an NCCL communicator may deadlock while the script uses its own communicators on the same GPU, as
 FSDP2 does. A replica group with several ranks therefore postpones the creation until it needs the
-communicator. It then blocks the script and waits for the GPU to be idle (invariant H8).
+communicator, or until a heal blocks the script anyway. It then waits for the GPU to be idle (invariant H8).
 
 If every replica group has one rank, the script has no communicators of its own. When a replica joins or
 leaves, the next communicator is then created in the background while training continues. So is a gloo group.
@@ -497,19 +497,37 @@ class Connections:
         """
         if self._postponed is not None:
             with self.script_waits():
+                self.begin_forming()
+                return self.formed()
+        self._await_forming()
+        if self._form_error is not None:
+            raise self._form_error
+        return self.data
+
+    def begin_forming(self) -> None:
+        """Start a postponed creation of the process group, under the conditions of `formed`.
+
+        The script must not run until `await_forming` has returned. Raise Aborted if the quorum has ended.
+        """
+        if self._postponed is not None:
+            with self.script_waits():
                 self.data.wait_for_device()
                 with self._lock:  # an abort either happens before this block or aborts the new group
                     self._check()
                     self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
-                return self.formed()
+
+    def await_forming(self) -> None:
+        """Wait for the end of `begin_forming`. The first all-reduce raises its error."""
+        if self.shares_device:
+            with self.script_waits():
+                self._await_forming()
+
+    def _await_forming(self) -> None:
         self._forming_since = time.monotonic()
         try:
             self._wait_formed()
         finally:
             self._forming_since = None
-        if self._form_error is not None:
-            raise self._form_error
-        return self.data
 
     def _check(self) -> None:
         if self._aborted is not None:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -29,16 +29,17 @@ from ftkit.core.model import Record, Version
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch, StepFailed
 from ftkit.groups.nccl import ProcessGroupNCCL
+from ftkit.runtime.feature import Feature, SharedVote
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
-from ftkit.runtime.state.digest import WRAP
+from ftkit.runtime.state.digest import WRAP, plain_tensors
 from ftkit.runtime.state.divergence import first_few
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.own import copy_between_ranks
 from ftkit.runtime.state.registry import Save, StateRegistry
-from ftkit.runtime.state.tree import deep_copy, map_tensors
+from ftkit.runtime.state.tree import deep_copy, map_tensors, memory_of, tensors_in
 from transport import (
     DistributedTransport,
     HTTPTransport,
@@ -94,6 +95,10 @@ class Healer:
         """A callback that receives the finished and the total bytes of a long transfer."""
         self.place: Callable[[], int] = int
         """A callback that returns a number for the script's epoch and its stage in it."""
+        self.hashed_ahead: Callable[[], AbstractContextManager[int]] = lambda: nullcontext(0)
+        """A callback for a block in which the digest omits some tensors. It yields their earlier hash."""
+        self._received: object = None
+        """The state that the running heal has verified with checksums, and has loaded."""
         self._hyperparameters = ""
         """A description of the hyperparameters that differed before the last comparison."""
         self._lock = threading.Lock()
@@ -124,21 +129,6 @@ class Healer:
         `lend` does nothing for another id, because no replica is waiting for that state any more.
         """
 
-    @property
-    def forms_meanwhile(self) -> bool:
-        """Whether to create the gradients' process group during a state transfer instead of after it.
-
-        This is True if the state is sent over that group. It is also True for NCCL, which is slow to connect.
-        A gloo group is otherwise created later, while the replicas compute. Creating it earlier would take
-        CPU time from the transfer, for which all replicas wait.
-
-        The value matters only for a planned membership change, such as a join. After an unplanned change, the
-        group is always created at once.
-        """
-        return (
-            isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
-        )
-
     def digest(self) -> int:
         """Return a hash of this rank's tensors and hyperparameters; see `digest_tensors`."""
         if self._state.beside_training:
@@ -168,8 +158,11 @@ class Healer:
             self._together(examine, highest)
             self._repair_copies(rank)
             return self._exchange_digests(rank)
-        numbers = self._together(self._exchange_digests, rank)
-        if len(set(numbers[::3]) - {0}) > 1 and self._connections.shard_table is None:
+        with self.hashed_ahead() as ahead:
+            numbers = self._together(partial(self._exchange_digests, ahead=ahead), rank)
+        if _differ(numbers) and not rank.drift.found:  # A script may have written while a member hashed.
+            numbers = self._together(self._exchange_digests, rank)
+        if _differ(numbers) and self._connections.shard_table is None:
             self._together(examine, highest)
             numbers = self._exchange_digests(rank, differ=True)  # they may have exempted more parameters
         return numbers
@@ -239,7 +232,7 @@ class Healer:
     def _name_hyperparameters(self, rank: Rank) -> str:
         """If the last vote has shown a difference, log and return the hyperparameters that differed in it."""
         votes = self._connections.votes
-        if not votes.highest([rank.drift.found], timeout_s=self._timeout_s)[0]:
+        if not rank.drift.found:  # The greeting has made this flag equal on all members.
             return ""
         own = rank.replica_id, self._state.hyperparameters.named() if rank.is_up_to_date else {}
         parts = votes.all_gather(json.dumps(own).encode(), timeout_s=self._timeout_s)
@@ -252,7 +245,7 @@ class Healer:
         """Return the names of the tensors and hyperparameters that last differed, or "" if none is known."""
         return ", ".join(filter(None, [self._hyperparameters, self._state.divergence.report()]))
 
-    def _exchange_digests(self, rank: Rank, *, differ: bool = False) -> list[int]:
+    def _exchange_digests(self, rank: Rank, *, differ: bool = False, ahead: int = 0) -> list[int]:
         """All-gather the groups' hashes. The states are scanned for NaN only if they are known to differ."""
         scans = (differ or rank.drift.found) and rank.is_up_to_date
         finite = not self._connections.agree([scans and not self._state.is_finite()])[0]
@@ -260,12 +253,14 @@ class Healer:
         if self._connections.shard_table is not None:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
-            digest = digest_of(self._connections.gather(self.digest()))
+            digest = digest_of(self._connections.gather((self.digest() + ahead) % WRAP))
         own = rank.holding(digest, finite=finite, place=self.place())
         return self._connections.votes.highest(own, timeout_s=self._timeout_s)
 
     @rare_collections()
-    def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
+    def heal(
+        self, plan: Plan, records: Mapping[str, Record], rank: Rank, features: Iterable[Feature]
+    ) -> Progress | None:
         """Send or receive the training state, and wait until all replicas have it.
 
         Return the download's statistics, or None if this rank has downloaded nothing.
@@ -287,10 +282,14 @@ class Healer:
             if failure is None or (plan.heals and not forwarders(routes_of(plan, records))):
                 # The others must learn of a failure, and a source must not train while its tensors are being
                 # read.
-                votes, told = self._connections.votes, [int(failure is not None)]
+                votes, shared = self._connections.votes, SharedVote(features, Feature.heal_ballot)
+                told = [int(failure is not None), *shared.numbers]
                 with self._connections.script_waits():  # a failed transfer may abort NCCL at once (H8)
-                    (failures,) = votes.highest(told, timeout_s=self._timeout_s)
+                    failures, *reduced = votes.highest(told, timeout_s=self._timeout_s)
+                for feature, part in shared.split(reduced):
+                    feature.read_heal_ballot(part)
         finally:
+            self._received = None
             with self._connections.script_waits():
                 self.end()
         if isinstance(failure, JobMismatch):
@@ -302,7 +301,14 @@ class Healer:
         if failures:
             self._others_failed = True
             raise GroupError("a member of the quorum could not heal")
+        if self._overlaps_forming:
+            self._connections.await_forming()
         return healed
+
+    def has_verified(self, tensors: Iterable[torch.Tensor]) -> bool:
+        """Return whether checksums have covered the very memory of these tensors in the running heal."""
+        verified = (memory_of(one) for one in plain_tensors(tensors_in(self._received)))
+        return {memory_of(one) for one in plain_tensors(tensors)}.issubset(verified)
 
     def exchange(
         self, plan: Plan, records: Mapping[str, Record], rank: Rank
@@ -332,6 +338,8 @@ class Healer:
                 state = self._state.save()  # before anything that may fail on only one rank (H5)
             finally:
                 self._use_group(plan.quorum_id)  # the other members may need this rank to form the group
+                if self._overlaps_forming:
+                    self._connections.begin_forming()
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
@@ -360,13 +368,21 @@ class Healer:
                 received = self.pass_on(
                     0, received, into=state, progress=None if self.downloads else report.update
                 )
+        if self._overlaps_forming:
+            self._connections.await_forming()  # The script's callbacks may run collectives (H8).
         try:
             self._state.load(received, is_rebuild=bool(is_rebuild), own=state)
         except Exception as error:
             return None, error
+        self._received = received if isinstance(self._transport, HTTPTransport) else None
         rank.end_heal()
         self.on_healed()
         return report.last, None
+
+    @property
+    def _overlaps_forming(self) -> bool:
+        """Whether a postponed NCCL group is created during the transfer, while the script waits (H8)."""
+        return self._num_ranks > 1 and not self._state.beside_training
 
     def _serve(self, name: str, state: object, *, forwards: bool = False) -> None:
         """Publish this rank's state or, with `forwards`, the whole state that it has just received (I5)."""
@@ -582,6 +598,11 @@ class Healer:
             )
             is_ours = isinstance(self._transport, HTTPTransport)
             return fetch(Examples(self._state.trained(), into) if is_ours else None)
+
+
+def _differ(numbers: Sequence[int]) -> bool:
+    """Return whether the all-reduced result of `Rank.holding` has different digests."""
+    return len(set(numbers[::3]) - {0}) > 1
 
 
 def _transfer_name(plan: Plan, depth: int) -> str:

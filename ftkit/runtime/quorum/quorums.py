@@ -71,7 +71,7 @@ short enough not to delay training much. It does not apply between steps.
 """
 
 PREPARE_S = 10.0
-"""How many more seconds a leaving replica keeps training while the others prepare their next NCCL group.
+"""How many more seconds a leaving replica keeps training while the others prepare their next process group.
 
 The limit leaves time to exit within the 30 s that schedulers usually allow after SIGTERM.
 """
@@ -152,11 +152,8 @@ class Quorums:
         self.revision = PROTOCOL.revision
         """The revision of the protocol in this rank's latest quorum; see `core/protocol.py`."""
         self._holder_seen_at = -math.inf
-        self._form: Callable[[], None] | None = None
-        """The postponed call that creates the process group for gradients.
-
-        It is set to None when the call is made, so that the group is created only once.
-        """
+        self._prepared_id = 0
+        """The id of the newest planned quorum for which all features have run `before_entering`."""
         self._reported_quorum = 0
         """The id of the last quorum that `report_entered` has reported to the keeper."""
         self.error: Exception | None = None
@@ -186,7 +183,8 @@ class Quorums:
         following = self.rank.following
         if following is None or following.entry(self.rank.replica_id) is None:
             return following  # a member that it excludes needs no connections
-        return following if self.connections.is_ready(following.id) else None
+        is_ready = self._prepared_id >= following.id and self.connections.is_ready(following.id)
+        return following if is_ready else None
 
     # -- calls from other threads ----------------------------------------------------------------------
 
@@ -266,6 +264,9 @@ class Quorums:
     def _meet_ahead(self, offer: ev.Offer) -> None:
         try:
             self.connections.meet_ahead(offer.quorum, offer.records)
+            for feature in self.features:
+                feature.before_entering(offer.quorum)
+            self._prepared_id = max(self._prepared_id, offer.quorum.id)
             self.mailbox.wake()
         except GroupError as error:
             logger.debug(
@@ -307,8 +308,6 @@ class Quorums:
         until = None if can_resume is None else time.monotonic() + SAVE_S
         while True:
             self.agree()
-            if rank.phase is Phase.READY:
-                self._form_once()
             if any(
                 feature.prepare(may_block=until is None) for feature in self.features.using(Feature.prepare)
             ):
@@ -383,13 +382,13 @@ class Quorums:
 
     @property
     def _peers_prepare(self) -> bool:
-        """Whether this replica is leaving while the others may still be creating their next NCCL group."""
+        """Whether this replica is leaving while the others may still be creating their next group."""
         following = self.rank.following
         is_excluded = following is not None and following.entry(self.rank.replica_id) is None
         return is_excluded and self.connections.prepares and time.monotonic() < self._handover_ends_at
 
     def limit_handover(self, left_s: float) -> None:
-        """Wait for the peers' next NCCL group for at most `left_s` from now, because a deadline follows."""
+        """Wait for the peers' next group for at most `left_s` from now, because a deadline follows."""
         self._handover_ends_at = time.monotonic() + left_s
 
     def end_with_group(self, error: GroupError) -> None:
@@ -502,9 +501,9 @@ class Quorums:
             self.progress.mark(StepPhase.CONFIGURING)
         with self.waiting():
             self._adopt_protocol(self.offers[quorum.id])
-            self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
+            form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
             if not quorum.after:  # no member is training, and gradients may already be waiting
-                self._form_once()
+                form()
             self.connections.meet(quorum, self.offers[quorum.id].records)
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
@@ -518,9 +517,8 @@ class Quorums:
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
                 greetings = greetings[len(part) :]
-            if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
-                self._form_once()
             if quorum.after:
+                form()
                 self._keeper.send(ev.Entered(quorum.id))
             self.record("configured")
             names = ", ".join(self.members()[:8])
@@ -552,11 +550,6 @@ class Quorums:
         """Present the `expected` quorum to the script without connecting to it. None ends the rehearsal."""
         self.quorum = expected
         self.rank.change_role(RoleEvent.REHEARSAL_ENDED if expected is None else RoleEvent.REHEARSAL_BEGAN)
-
-    def _form_once(self) -> None:
-        form, self._form = self._form, None
-        if form is not None:
-            form()
 
     def _compare(self) -> None:
         """Find the replicas whose state differs from the majority's.
@@ -602,7 +595,7 @@ class Quorums:
             self.record("healing", sources=list(plan.sources))
         with self.waiting():
             try:
-                healed = self.healer.heal(plan, self.offers[quorum.id].records, rank)
+                healed = self.healer.heal(plan, self.offers[quorum.id].records, rank, self.features)
             except JobMismatch as error:
                 self.give_up(JobMismatch, first_line(error))
                 raise

@@ -28,6 +28,7 @@ def member(monkeypatch):
     rank.met([max(number, 0) for number in rank.greeting()])
     collectives = SimpleNamespace(finite=True)
     step = SimpleNamespace(rank=rank, shardings_differ=False, num_copies=lambda: 2, collectives=collectives)
+    step.quorums = SimpleNamespace(healer=SimpleNamespace())
     feature = FrozenSums(state, step)
 
     def hashes():
@@ -59,8 +60,8 @@ def test_only_the_digest_of_a_periodic_vote_omits_them(member, phase, finite, is
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.complex128])
 @pytest.mark.parametrize("count", [1, EVERY, 100])
-def test_a_slice_has_the_checksum_that_earlier_releases_send(dtype, count):
-    """Their replicas may share the job. Some of these slices are empty, and most are not aligned."""
+def test_a_slice_has_the_checksum_of_its_elements(dtype, count):
+    """Some of these slices are empty, and most are not aligned."""
     matrix = (50 * torch.randn(10, 9)).to(dtype)[1:]
     for tensor, rows in ((matrix, matrix.view(-1)), (matrix.t(), matrix.t())):
         for index in range(count):
