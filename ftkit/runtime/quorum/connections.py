@@ -297,7 +297,8 @@ class Connections:
     @property
     def prepares(self) -> bool:
         """Whether this rank can create the next process group while it trains with the current one."""
-        return not self.shares_device and self._failed_preparations < _PREPARATIONS
+        may_try = not self.shares_device and self._failed_preparations < _PREPARATIONS
+        return may_try and self.data.has_room_for_next()
 
     def _prepare(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Create the process group for the next quorum while training continues.
