@@ -17,7 +17,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
-from ftkit.core.exits import Failure, Kind, kind_of_exception
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
 from ftkit.core.protocol import PROTOCOL, name_version
@@ -46,6 +46,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
 from ftkit.runtime.activity.waits import Waits
+from ftkit.runtime.exit_code import kind_of_own_exception
 from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.healing import Healer
@@ -700,7 +701,7 @@ class Quorums:
 
     def give_up(self, error: type[Exception], why: str) -> None:
         """Tell the keeper that this replica is about to raise `error`. All ranks do so, so none is named."""
-        kind = kind_of_exception(error.__name__, why)
+        kind = kind_of_own_exception(error.__name__, why)
         is_known = kind in (Kind.SICK, Kind.HARDWARE) or error is StorageError
         failure = Failure(kind if is_known else Kind.GAVE_UP, error=error.__name__)
         self.say_goodbye(how=f"gave up: {why}", failure=failure)
