@@ -142,7 +142,7 @@ class Membership(Closing):
         ConfigError: the data or a setting is invalid.
         NameInUse: another live process has this name.
         JobMismatch: the job is a training job, or its members have other settings.
-        EtcdError: etcd refuses this process, or has not registered it within `timeout`.
+        EtcdError: etcd refuses this process, or has not registered it within `timeout` plus `lease_ttl`.
     """
 
     def __init__(
@@ -196,7 +196,7 @@ class Membership(Closing):
         quorum = self._quorum
         return quorum if quorum is not None and quorum.is_current else None
 
-    def wait(self, after: Quorum | int | None = None, *, timeout_s: float | None = None) -> Quorum:
+    def wait(self, *, after: Quorum | int | None = None, timeout_s: float | None = None) -> Quorum:
         """Return the current quorum, and wait for one if there is none.
 
         With `after`, a quorum or its id, wait for a later quorum. Quorums that have already ended are
@@ -391,6 +391,6 @@ def _encode(data: object) -> str:
     if len(text) > MAX_DATA_BYTES:
         raise ConfigError(
             f"a member's data has {len(text)} bytes as JSON, but the limit is {MAX_DATA_BYTES}; "
-            "serve large data with `transport`, and put its address into the member's data"
+            "serve large data with `transport`, which needs torch, and put its address into the member's data"
         )
     return text
