@@ -905,6 +905,11 @@ def restricted(manager: Manager, timeout_s: float | None, *, admits: bool) -> Ab
     return manager._engine.step.quorums.restricted(timeout_s, admits=admits)
 
 
+def wait_for_group(manager: Manager) -> None:
+    """Wait until the manager's process group has formed, or the quorum has failed."""
+    manager._engine.step.wait_for_group()
+
+
 def train_locally(manager: Manager, allocator: object) -> Peers:
     """Switch a manager to LocalSGD or DiLoCo, and return the interface for their background thread."""
     return manager._engine.train_locally(allocator)

@@ -14,7 +14,7 @@ from torch.futures import Future
 from ftkit import manager as ours
 from ftkit.errors import ConfigError
 from ftkit.groups.quantized import Quantize
-from ftkit.manager import allow_other_group, restricted, state_of, wrapper_interface
+from ftkit.manager import allow_other_group, restricted, state_of, wait_for_group, wrapper_interface
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
 from ftkit.torchft.arguments import NOT_NEEDED, ignored_variables, keywords, translate
@@ -130,7 +130,7 @@ class Manager(ours.Manager):
 
         If the group cannot form, the quorum fails, and the operations of the group raise GroupError.
         """
-        self._engine.step.wait_for_group()
+        wait_for_group(self)
 
     def should_commit(self, timeout: object = None) -> bool:
         """Agree with the other replicas on whether the step succeeded, and return True if it did.
