@@ -91,13 +91,20 @@ class SchedulerCheck(Feature):
         except Exception:  # `RestoreCheck`, the heals and the checkpoints report a callback that fails.
             return
         for scheduler in due:
-            own = {key: one for key, one in scheduler.state_dict().items() if type(one) in (int, float)}
-            if any(all(_is_number(part.get(key), one) for key, one in own.items()) for part in saved):
+            own = scheduler.state_dict()
+            if any(_holds(part, own) for part in saved):
                 continue
             if self._uses[scheduler].is_refused:
                 raise ConfigError(_UNDECLARED % type(scheduler).__name__)
             if not self._state.has_warned_of_schedule:
                 logger.warning(_UNDECLARED, type(scheduler).__name__)
+
+
+def _holds(part: Mapping[Any, Any], own: Mapping[str, Any]) -> bool:
+    """Return whether `part` has a scheduler's numbers. torchtitan, for example, saves only its position."""
+    is_excerpt = "last_epoch" in part and part.keys() <= own.keys()
+    numbers = {key: own[key] for key in (part if is_excerpt else own) if type(own[key]) in (int, float)}
+    return all(_is_number(part.get(key), number) for key, number in numbers.items())
 
 
 def _is_number(value: object, number: float) -> bool:

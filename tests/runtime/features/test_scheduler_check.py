@@ -76,6 +76,19 @@ def test_a_scheduler_in_the_state_gets_no_warning(job, create, has_callbacks, ca
     assert NAMED not in caplog.text
 
 
+@pytest.mark.parametrize("lag", [0, 1])
+def test_a_state_that_has_only_the_position_counts_if_that_is_this_schedulers(job, lag, caplog):
+    """torchtitan saves nothing else. Another position belongs to another scheduler."""
+    manager, optimizer, train = job
+    schedule = schedules.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+    manager.register_state_dict_fn(
+        "own", schedule.load_state_dict, lambda: {"last_epoch": schedule.last_epoch - lag}
+    )
+    for _ in manager.epochs(2):
+        train(schedule.step)
+    assert caplog.text.count(NAMED) == lag
+
+
 def test_a_scheduler_that_needs_no_state_gets_no_warning(job, caplog):
     """One is told its position, one serves for a single call, and one belongs to a private optimizer."""
     manager, optimizer, train = job
