@@ -17,8 +17,11 @@ import ftkit.torchft
 from ftkit.errors import ConfigError
 from ftkit.local import diloco, local_sgd
 from ftkit.manager import state_of
+from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
 from ftkit.torchft import groups, replica
 from ftkit.torchft.lighthouse import LighthouseServer
+
+_GROUPS = "~parameter groups"
 
 
 class Manager(replica.Manager):
@@ -38,13 +41,35 @@ class Manager(replica.Manager):
 class Optimizer(torch.optim.Optimizer):
     """An optimizer that only begins each step and votes on it, as torchft's does.
 
-    Unlike ftkit's wrapper, it averages no gradient and declares nothing to the manager. torchtitan relies on
-    that, because it also creates this wrapper under DiLoCo, and around an optimizer that calls the wrapper.
+    Unlike ftkit's wrapper, it averages no gradient, and the replicas compare the optimizer only once this
+    wrapper begins a step. torchtitan relies on that, because it also creates the wrapper under DiLoCo, and
+    around an optimizer that calls the wrapper.
+
+    A joiner receives the parameter groups' current numbers, such as the learning rate. torchtitan's own state
+    has those of its start, because it caches the optimizer's `state_dict`.
     """
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
         self.manager = manager
         self.optim = optim
+        self._is_declared = False
+        state = state_of(manager)
+        # The parts of a state are loaded in the order of their names, so this one follows the script's.
+        number = sum(name.startswith(_GROUPS) for name in state.names)
+        state.register(f"{_GROUPS} {number}", self._load_groups, self._save_groups)
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for member in members_of(self.optim) for group in member.param_groups]
+
+    def _save_groups(self) -> list[dict[str, Any]]:
+        return [
+            {key: value for key, value in group.items() if type(value) in (int, float)}
+            for group in self._groups()
+        ]
+
+    def _load_groups(self, saved: Any) -> None:
+        for group, numbers in zip(self._groups(), saved, strict=True):
+            group.update(numbers)
 
     def __getattr__(self, name: str) -> Any:
         if name == "optim":
@@ -53,6 +78,11 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Begin a step, and reset the gradients."""
+        state = state_of(self.manager)
+        if not (self._is_declared or state.beside_training):
+            self._is_declared = True
+            for member in members_of(self.optim):
+                state.declare_optimizer(member, prepare_optimizer_state)
         self.manager.start_quorum()
         self.optim.zero_grad(set_to_none)
 

@@ -17,6 +17,7 @@ import torch.distributed as dist
 import ftkit
 from ftkit import torchft
 from ftkit.errors import ConfigError, QuorumTimeout
+from ftkit.manager import state_of
 from ftkit.torchft import groups, switch
 from ftkit.torchft.arguments import translate
 from ftkit.torchft.store import meet_at_store
@@ -198,6 +199,28 @@ def test_the_groups_and_transports_take_torchfts_calls_without_a_manager() -> No
     source.send_checkpoint([], 3, state)
     torch.testing.assert_close(torchft.HTTPTransport().recv_checkpoint(0, source.metadata(), 3), state)
     source.shutdown()
+
+
+def test_a_joiner_gets_the_current_rate_although_the_script_sends_a_cached_optimizer_state() -> None:
+    """torchtitan caches that state at its start, so its joiner's first update had the first step's rate."""
+
+    def replica(rate, received=None):
+        model = torch.nn.Linear(1, 1)
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        cached = inner.state_dict()
+        with switch.Manager(alone=True, handle_sigterm=False) as manager:
+            optimizer = switch.Optimizer(manager, inner)
+            manager.set_state_dict_fns(inner.load_state_dict, lambda: cached)
+            optimizer.zero_grad()
+            optimizer.step()
+            inner.param_groups[0]["lr"] = rate
+            state = state_of(manager)
+            assert state.optimizers() == [inner], "the replicas must compare it"
+            if received is not None:
+                state.load(received)
+            return state.save(), inner.param_groups[0]["lr"]
+
+    assert replica(0.1, received=replica(0.03)[0])[1] == 0.03
 
 
 def test_local_training_takes_torchfts_merge_and_several_callbacks_only_under_the_switch() -> None:
