@@ -108,7 +108,8 @@ def first_transfer(num: int, nbytes: int) -> dict[str, float]:
         with closing(Connections(settings, ProcessGroupGloo())) as connections:
             connections.allow_meeting()
             connections.meet(quorum, records)
-            return Healer(transports[name], state, connections, settings).heal(rank.plan, records, rank)
+            healer = Healer(transports[name], state, connections, settings)
+            return healer.heal(rank.plan, records, rank, features=())
 
     with RendezvousStore() as store, ThreadPoolExecutor(num) as pool, ExitStack() as stack:
         new = partial(HTTPTransport, token=os.urandom(16).hex(), same_host=False)
