@@ -31,15 +31,20 @@ _TAG = TAGS - 1
 """The tag of the messages that announce and confirm a transfer. The transfer itself uses other tags."""
 
 
-class HTTPTransport(str, Generic[T]):
+class _Setting(str):
+    """A value of the setting `transport`. The arguments of a subclass go to its `__init__` alone."""
+
+    _setting: str
+
+    def __new__(cls, *_: object, **__: object) -> Any:
+        return super().__new__(cls, cls._setting)
+
+
+class HTTPTransport(_Setting, Generic[T]):
     """Serves a state over HTTP. With a manager, the state arrives from all peers within `heal_timeout`."""
 
     _setting = "http"
     _kind: type[transport.HTTPTransport] = transport.HTTPTransport
-
-    def __new__(cls, *_: object, **__: object) -> HTTPTransport[T]:
-        """Create the setting's text."""
-        return super().__new__(cls, cls._setting)
 
     def __init__(self, timeout: timedelta | float | None = None, num_chunks: int = 0) -> None:
         if num_chunks:
