@@ -105,6 +105,7 @@ class ScriptedManager:
         self.abort()
 
     def add_feature(self, feature: Feature) -> None:
+        self.on_quorum(lambda: feature.read_opening(feature.opening_ballot()))
         self.on_quorum(feature.on_quorum)
         self.on_commit(feature.on_commit)
         self.on_abort(feature.on_abort)
