@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import socket
 import struct
@@ -102,3 +103,11 @@ def same(a: Any, b: Any, path: str = "") -> None:
 def assert_same() -> Callable[[Any, Any], None]:
     """Assert that two states have the same types, key order, and bits in their tensors and floats."""
     return same
+
+
+@pytest.fixture(autouse=True)
+def _plain_loggers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use the transport without ftkit. An earlier test's manager has made its warnings reach the console."""
+    for name, logger in [*logging.root.manager.loggerDict.items()]:
+        if name.startswith("transport.") and isinstance(logger, logging.Logger):
+            monkeypatch.setattr(logger, "__class__", logging.Logger)
