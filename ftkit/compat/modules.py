@@ -32,6 +32,16 @@ MOVED = {
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
     "ftkit.dashboard.account_views": "ftkit.dashboard.report_views",
     "ftkit.dashboard.report": "ftkit.dashboard.status",
+    "ftkit.data.columns": "ftkit.data.checks.columns",
+    "ftkit.data.division": "ftkit.data.checks.division",
+    "ftkit.data.fingerprints": "ftkit.data.checks.fingerprints",
+    "ftkit.data.order_check": "ftkit.data.checks.order_check",
+    "ftkit.data.probe": "ftkit.data.checks.probe",
+    "ftkit.data.read_ahead": "ftkit.data.checks.read_ahead",
+    "ftkit.data.replicas": "ftkit.data.checks.replicas",
+    "ftkit.data.stream_check": "ftkit.data.checks.stream_check",
+    "ftkit.data.undo": "ftkit.data.checks.undo",
+    "ftkit.data.verdict": "ftkit.data.checks.verdict",
     "ftkit.frameworks.batches": "ftkit.data.batches",
     "ftkit.frameworks.plain": "ftkit.preparation",
     "ftkit.groups.recut": "ftkit.groups.mixed_sharding",
@@ -39,6 +49,7 @@ MOVED = {
     "ftkit.keeper.news": "ftkit.keeper.status_pipe",
     "ftkit.launcher.hearing": "ftkit.launcher.status_pipe",
     "ftkit.launcher.standing": "ftkit.launcher.status",
+    "ftkit.runtime.step.turns": "ftkit.core.turns",
 }
 """The current path of each module that has moved."""
 

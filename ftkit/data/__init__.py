@@ -8,10 +8,7 @@
 
 `ranks.py` and `order.py` run the user's samplers, and `prefetch.py` loads batches by index for both fronts.
 
-Before ftkit divides a loader, `division.py` measures whether the script has done so among a group's ranks,
-and `replicas.py` whether it has among the replicas. A *reading* is a trial of a few batches (`probe.py`),
-which `undo.py` takes back and `verdict.py` judges. Later, `order_check.py` and `stream_check.py` compare a
-replica's order with the job's.
+`checks/` finds out whether the script has already divided the data, and whether all replicas read one order.
 
 `ledger.py` defines places, draws, deals and holes. A *filler* is a copied batch for a rank that has none. A
 *peek* is a draw at which the script only looks, so it is put back.

@@ -13,9 +13,9 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+from ftkit.data.checks.read_ahead import ReadAhead
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
-from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch

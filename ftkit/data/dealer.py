@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ftkit.core.triage import Data
+from ftkit.data.checks.stream_check import hash_of
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import num_positions
-from ftkit.data.stream_check import hash_of
 from ftkit.errors import FtkitError
 from ftkit.manager import Manager
 

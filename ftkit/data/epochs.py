@@ -14,20 +14,20 @@ from typing import Any
 import msgspec
 
 from ftkit.data import sharding
+from ftkit.data.checks.division import Division
+from ftkit.data.checks.order_check import OrderCheck
+from ftkit.data.checks.stream_check import StreamCheck
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
-from ftkit.data.division import Division
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
-from ftkit.data.order_check import OrderCheck
 from ftkit.data.positions import OwnPositions, parts_of
 from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
 from ftkit.data.shares import Shares
 from ftkit.data.stream import StreamPosition, num_positions
-from ftkit.data.stream_check import StreamCheck
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
 from ftkit.data.streaming_libraries import library_of, undivide
 from ftkit.data.torch_inside import own_iterators

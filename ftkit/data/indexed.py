@@ -13,8 +13,8 @@ from typing import Any
 import torch
 
 from ftkit.data import ranks, resizing, sharding
-from ftkit.data.columns import samples_at
-from ftkit.data.fingerprints import BATCHES, Fingerprint, record
+from ftkit.data.checks.columns import samples_at
+from ftkit.data.checks.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
 from ftkit.data.proxy import inner_loader, length_of

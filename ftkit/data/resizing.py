@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from ftkit.data import ranks, sharding
-from ftkit.data.undo import can_repeat, undone
+from ftkit.data.checks.undo import can_repeat, undone
 
 logger = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ import torch
 from torch.utils.data import DataLoader, RandomSampler
 
 from ftkit.data import sharding
+from ftkit.data.checks.fingerprints import Fingerprint, record
 from ftkit.data.copying import copy_of, may_reuse_buffers
-from ftkit.data.fingerprints import Fingerprint, record
 from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched

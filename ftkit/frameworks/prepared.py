@@ -24,9 +24,9 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.data.batches import Batches, real_loader
+from ftkit.data.checks.read_ahead import ReadAhead
 from ftkit.data.counting import announce
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
-from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
 from ftkit.errors import ConfigError, JobMismatch, Overtaken

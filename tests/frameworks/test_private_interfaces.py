@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.private_uses import FTKIT, INHERITED, USED, private_uses
 
-ADAPTERS = ("accelerate", "data", "data/lanes", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "data/checks", "data/lanes", "frameworks", "lightning", "transformers")
 
 
 def definitions(source: str) -> Iterator[tuple[str, list[str]]]:
@@ -41,7 +41,7 @@ def missing(source: str, names: str) -> list[str]:
 NOT_OF_A_FRAMEWORK = {
     "data/allocator.py": {"_replace"},
     "data/copying.py": {"_make"},
-    "data/division.py": {"_replace"},
+    "data/checks/division.py": {"_replace"},
     "data/prefetch.py": {"_exit"},
     "lightning/__init__.py": {"_reset_seed", "_stop"},
     "transformers/state.py": {"_dataset"},

@@ -7,7 +7,7 @@ SCRIPT = """
 import logging, logging.config, os, sys
 from ftkit.telemetry import audible
 
-root, early = logging.root, logging.getLogger("ftkit.data.division")
+root, early = logging.root, logging.getLogger("ftkit.data.checks.division")
 def errors_only():
     logging.basicConfig()
     root.handlers[0].setLevel(logging.ERROR)

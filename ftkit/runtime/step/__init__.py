@@ -8,8 +8,8 @@
 * `passes.py` records the step's forward and backward passes. No other code assigns its fields.
 * `updates.py` lets several optimizers share one vote. The `on_commit` hooks run when all expected optimizers
   have stepped, or at the latest when the next step begins.
-* `turns.py` tracks which optimizer is next in a loop with one backward pass per optimizer. After a failure,
-  `core/iteration.py` brings all replicas back to the top of that loop.
+* `core/turns.py` tracks which optimizer is next in a loop with one backward pass per optimizer. After a
+  failure, `core/iteration.py` brings all replicas back to the top of that loop.
 * `core/questions.py` tracks the collectives between two steps, which `channel.py` offers to the script.
 * `watchdog.py` notices timeouts, and replicas that wait at different places in a script. With
   `hangups.py` and `partitions.py`, it notices peers that have died or that the network no longer reaches.

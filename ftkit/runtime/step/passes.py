@@ -11,9 +11,9 @@ from typing import Protocol
 
 import torch
 
+from ftkit.core.turns import Turns
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.step.norms import Norms
-from ftkit.runtime.step.turns import Turns
 from ftkit.runtime.step.updates import Updates
 
 

@@ -13,8 +13,8 @@ from typing import Protocol
 
 import torch
 
+from ftkit.core.turns import Turns
 from ftkit.runtime.state.optimizer_state import parameters_of
-from ftkit.runtime.step.turns import Turns
 
 
 class Wrapper(Protocol):

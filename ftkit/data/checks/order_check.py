@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 import msgspec
 
+from ftkit.data.checks.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreement, differing_parts
 from ftkit.data.dealer import Dealer
-from ftkit.data.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreement, differing_parts
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from ftkit.data import sharding
+from ftkit.data.checks.undo import undone
+from ftkit.data.checks.verdict import Reading
 from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import Prefetcher
 from ftkit.data.proxy import length_of
 from ftkit.data.streamed import iterate
 from ftkit.data.torch_inside import KEPT_ITERATOR
-from ftkit.data.undo import undone
-from ftkit.data.verdict import Reading
 
 logger = logging.getLogger(__name__)
 

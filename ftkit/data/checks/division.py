@@ -16,9 +16,12 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from ftkit.data import probe, ranks, replicas, sharding
+from ftkit.data import ranks, sharding
+from ftkit.data.checks import probe, replicas
+from ftkit.data.checks.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
+from ftkit.data.checks.undo import can_repeat
+from ftkit.data.checks.verdict import Kind, Reading, Verdict, are_alike, judge, judge_once
 from ftkit.data.dealer import Dealer
-from ftkit.data.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
 from ftkit.data.indexed import IndexedEpoch, batch_size_of, has_order
 from ftkit.data.lanes.source import laned_loader
 from ftkit.data.positions import parts_of
@@ -26,8 +29,6 @@ from ftkit.data.proxy import inner_loader, length_of
 from ftkit.data.randomness import Randomness, encode
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.data.streaming_libraries import library_of
-from ftkit.data.undo import can_repeat
-from ftkit.data.verdict import Kind, Reading, Verdict, are_alike, judge, judge_once
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.reporting import remark

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import msgspec
 
-from ftkit.data.fingerprints import sampled_fields
+from ftkit.data.checks.fingerprints import sampled_fields
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager

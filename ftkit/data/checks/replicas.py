@@ -15,11 +15,12 @@ import numpy as np
 import torch
 from torch.utils.data import Subset
 
-from ftkit.data import probe, sharding
-from ftkit.data.columns import samples_at
+from ftkit.data import sharding
+from ftkit.data.checks import probe
+from ftkit.data.checks.columns import samples_at
+from ftkit.data.checks.undo import can_repeat
+from ftkit.data.checks.verdict import Kind, Reading, judge_replicas
 from ftkit.data.proxy import length_of
-from ftkit.data.undo import can_repeat
-from ftkit.data.verdict import Kind, Reading, judge_replicas
 from ftkit.data.walk import walk
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.state.hidden import attributes_of

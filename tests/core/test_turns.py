@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftkit.runtime.step.turns import ALONE, PATIENCE, Turns
+from ftkit.core.turns import ALONE, PATIENCE, Turns
 
 
 class Named:
