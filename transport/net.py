@@ -347,6 +347,8 @@ class Peer:
         self.nonce, self.limit = os.urandom(_NONCE), MAX_GREETING
         self.inbox, self.outbox = bytearray(), bytearray()
         self._server = server
+        self.token = b""
+        """The token that the client has proved to know."""
 
     def send(self, body: bytes) -> None:
         """Queue a message for this client, without blocking.
@@ -531,6 +533,7 @@ class Server:
             raise Refused("the client's token is wrong")
         del self._strangers[peer]
         peer.limit = MAX_FRAME
+        peer.token = token
         peer.send(prove(token, "server", nonces, hello))
         self._joined(peer, hello)
 

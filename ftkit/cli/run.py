@@ -71,6 +71,7 @@ from ftkit.launcher.messages import VERSION
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.places import Places
+from ftkit.launcher.refusal import Names
 from ftkit.launcher.spec import LaunchSpec, group_environment
 from ftkit.launcher.supervision import Launcher, launch_context
 
@@ -440,9 +441,9 @@ def _rendezvous(
         # because each offers the marked key and admits the unmarked one.
         run_id = run_of({"TORCHELASTIC_RUN_ID": args.rdzv_id or ""}, settings.run_id).id
         admitted = _access(settings, run_id, settings.replica_id if _is_named(args) else "trainer-0")
-        offered = admitted._replace(key=_FROM_SLURM + admitted.key)
+        offered = _from_slurm(admitted)
     else:
-        admitted = own._replace(key=_FROM_SLURM + own.key)
+        admitted = _from_slurm(own)
     return Rendezvous(
         own=own,
         admitted=admitted,
@@ -457,4 +458,11 @@ def _access(settings: Settings, run_id: str, replica_id: str) -> Access:
     # Groups whose first nodes share a host need different ports, and must never join each other.
     group = f"{settings.job}\n{run_id}\n{replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    return Access(port, group + f"{VERSION}\n{settings.token or ''}".encode())
+    key = group + f"{VERSION}\n{settings.token or ''}".encode()
+    return Access(port, key, Names(settings.job, run_id, replica_id))
+
+
+def _from_slurm(access: Access) -> Access:
+    """Mark an access as that of a node with Slurm's variables, whose run is not the one in the key."""
+    names = access.names._replace(run_id=_FROM_SLURM.decode() + access.names.run_id)
+    return access._replace(key=_FROM_SLURM + access.key, names=names)

@@ -18,14 +18,15 @@ import time
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import msgspec
 
 from ftkit.config.addresses import LOOPBACK, AddressRule
 from ftkit.config.values import is_loopback
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.launcher.messages import Hello, Lost, Message, Start
+from ftkit.launcher.messages import Hello, Lost, Message, Start, Stranger
+from ftkit.launcher.refusal import INQUIRY_KEY, UNEXPLAINED, Difference, Names, explain, find_difference
 from transport import net
 
 _CONNECT_S = 3.0
@@ -42,6 +43,8 @@ class Access(NamedTuple):
 
     port: int
     key: bytes
+    names: Names
+    """What the key contains apart from the token."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,6 +117,7 @@ class FirstNode:
         if not (rendezvous.is_local and is_loopback(host)):
             host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
         own, admitted = rendezvous.own, rendezvous.admitted
+        self._names = (own.names, admitted.names)
         try:
             self._servers = [self._listen(host, own, admitted.key)]
         except OSError as error:
@@ -134,7 +138,7 @@ class FirstNode:
             heard=self._heard,
             left=self._left,
             lost_s=_LOST_S,
-            other_tokens=other_keys,
+            other_tokens=(*other_keys, INQUIRY_KEY),
         )
 
     def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
@@ -158,6 +162,8 @@ class FirstNode:
             server.close()
 
     def _joined(self, peer: net.Peer, body: bytes) -> None:
+        if peer.token == INQUIRY_KEY:
+            self._explain(peer, body)
         asked = msgspec.json.decode(body, type=int)
         node = next((one for one in (asked, *self._assignable) if one not in self._nodes.values()), None)
         if node is None:  # The other host keeps trying.
@@ -165,6 +171,13 @@ class FirstNode:
         if is_loopback(self.address):
             self.address = _own_address(peer.sock)
         self._nodes[peer], self._silences[peer] = node, _Silence(self._silence_s)
+
+    def _explain(self, peer: net.Peer, inquiry: bytes) -> NoReturn:
+        """Tell a refused node and this node's user what differs, and have the server close the connection."""
+        difference = find_difference(self._names, msgspec.json.decode(inquiry, type=tuple[Names, Names]))
+        peer.send(msgspec.json.encode(difference))
+        self._received.append((0, Stranger(explain(difference))))
+        raise net.Refused(f"the client has a different {difference.value}")
 
     def _heard(self, peer: net.Peer, body: bytes) -> None:
         self._received.append((self._nodes[peer], _DECODER.decode(body)))
@@ -212,12 +225,21 @@ class OtherNode:
                 return []  # No message has arrived. A timeout of the connection itself has an errno.
             self.close()
             self._dial_at = max(self._dial_at, time.monotonic() + _RETRY_S)
-            refusal = (
-                "it has a different job name, run id, replica id or token, or an older release of ftkit. If "
-                f"another job uses that port of {self._first_host}, choose another port. If the nodes are "
-                "separate Slurm jobs, give all the same --run-id and --replica-id"
-            )
-            return [(0, Lost(refusal, True) if isinstance(error, net.Refused) else Lost(str(error)))]
+            return [(0, Lost(self._inquire(), True) if isinstance(error, net.Refused) else Lost(str(error)))]
+
+    def _inquire(self) -> str:
+        """Return why node 0 refuses this node. Node 0 may listen on either port."""
+        accesses = (self._rendezvous.own, self._rendezvous.offered)
+        inquiry = msgspec.json.encode([access.names.hashed() for access in accesses])
+        for port in dict.fromkeys(access.port for access in accesses):
+            deadline = time.monotonic() + _CONNECT_S
+            with contextlib.suppress(OSError, msgspec.DecodeError):
+                connection = net.connect(
+                    self._first_host, port, INQUIRY_KEY, deadline=deadline, hello=inquiry
+                )
+                with contextlib.closing(connection):
+                    return explain(msgspec.json.decode(connection.recv(deadline), type=Difference))
+        return UNEXPLAINED
 
     def _connect(self) -> net.Connection:
         """Try both accesses. A refusal says more than a port on which nothing listens."""
@@ -233,7 +255,12 @@ class OtherNode:
         # If that host is lost, a spare soon offers another address.
         deadline = time.monotonic() + min(_CONNECT_S, self._silence_s / 2)
         return net.connect(
-            self._first_host, *access, deadline=deadline, hello=b"%d" % self._node, lost_s=_LOST_S
+            self._first_host,
+            access.port,
+            access.key,
+            deadline=deadline,
+            hello=b"%d" % self._node,
+            lost_s=_LOST_S,
         )
 
     def send(self, message: Message, node: int | None) -> None:

@@ -50,6 +50,12 @@ class Lost(msgspec.Struct, frozen=True, tag="lost"):
     """Whether node 0 has answered, but belongs to another group."""
 
 
+class Stranger(msgspec.Struct, frozen=True, tag="stranger"):
+    """The notice on node 0 that it has refused a node, which may belong to another job."""
+
+    why: str
+
+
 class Exit(msgspec.Struct, frozen=True, tag="exit"):
     """The end of a node's life. Node 0 sends it to the nodes with which it cannot start."""
 
@@ -61,7 +67,7 @@ class Exit(msgspec.Struct, frozen=True, tag="exit"):
     """Whether the command's other replica groups must leave too."""
 
 
-Message: TypeAlias = Hello | Start | NodeReport | Lost | Exit
+Message: TypeAlias = Hello | Start | NodeReport | Lost | Stranger | Exit
 
 
 class Send(NamedTuple):

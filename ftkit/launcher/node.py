@@ -26,7 +26,19 @@ from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import Blame, find_blame
 from ftkit.launcher.election import Election
 from ftkit.launcher.group_start import GroupStart
-from ftkit.launcher.messages import Action, Effect, Ended, Exit, Hello, Lost, Message, NodeReport, Send, Start
+from ftkit.launcher.messages import (
+    Action,
+    Effect,
+    Ended,
+    Exit,
+    Hello,
+    Lost,
+    Message,
+    NodeReport,
+    Send,
+    Start,
+    Stranger,
+)
 from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.launcher.restarts import MOST_STRIKES, History, Host, Review
 from ftkit.launcher.spec import LaunchSpec
@@ -200,6 +212,9 @@ class NodeMachine:
         self._end(Exit(SICK_EXIT, why, is_replaced=True, ends_host=True))
 
     def _receive_in_meeting(self, node: int, message: Message) -> None:
+        if isinstance(message, Stranger):  # Node 0 waits on, because the missing nodes may still come.
+            self._link_error = f"; this node has refused a node, because {message.why}"
+            return
         is_refused = isinstance(message, Lost) and message.is_refused
         self._refused_at = min(self._refused_at, self._now) if is_refused else math.inf
         if isinstance(message, Lost):

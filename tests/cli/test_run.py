@@ -3,13 +3,16 @@
 import contextlib
 import re
 import signal
+import time
 
 import pytest
 
 from ftkit.cli.main import main
 from ftkit.etcd.ports import free_port
+from ftkit.launcher.refusal import INQUIRY_KEY
 from tests.cli.conftest import alive, eventually
 from tests.security.ports import harass, listening
+from transport import net
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
@@ -87,10 +90,21 @@ def test_nodes_that_disagree_about_their_group_exit_with_code_2(node):
 
 
 @pytest.mark.slow
-def test_nodes_of_different_groups_do_not_join_each_other(node):
-    nodes = [node(WAITS, rank=rank, FTKIT_REPLICA_INDEX=str(rank)) for rank in (0, 1)]
-    nodes[0].says("waiting for node 1 of trainer-0")
-    nodes[1].says("waiting for node 0 of trainer-1: it has a different job name")
+@pytest.mark.parametrize(
+    ("variable", "value", "what"),
+    [
+        ("FTKIT_REPLICA_INDEX", "1", "replica id"),
+        pytest.param("FTKIT_JOB", "other", "job name", marks=pytest.mark.extended),
+        pytest.param("FTKIT_RUN_ID", "other", "run id", marks=pytest.mark.extended),
+        pytest.param("FTKIT_TOKEN", "a-token-that-node-0-lacks", "token", marks=pytest.mark.extended),
+    ],
+)
+def test_nodes_of_different_groups_do_not_join_each_other_and_both_say_why(node, variable, value, what):
+    nodes = [node(WAITS, rank=0), node(WAITS, rank=1, **{variable: value})]
+    why = f"the two nodes have a different {what}."
+    nodes[0].says(f"waiting for node 1 of trainer-4; this node has refused a node, because {why}")
+    nodes[1].says(f": {why}")
+    assert ["FTKIT_TOKEN is not set" in one.text for one in nodes] == [True, what != "token"]
     for one in nodes:
         one.signal(signal.SIGTERM)
         assert (one.wait(), one.out) == (75, [])
@@ -104,6 +118,9 @@ def test_invalid_input_on_the_port_of_node_0_does_not_keep_the_group_from_formin
     with contextlib.ExitStack() as stack:
         for sock in harass(address, seed=0):
             stack.enter_context(sock)
+        for inquiry in (b"1", b"[]", b"\xff", b'[["a", "b", "c"], ["a", "b", "c"]]'):
+            link = net.connect(*address, INQUIRY_KEY, deadline=time.monotonic() + 30, hello=inquiry)
+            stack.callback(link.close)
         assert [node("pass", rank=1).wait(), first.wait()] == [0, 0]
 
 

@@ -140,7 +140,10 @@ def run(launch, launcher, folder, older, limit_s=LIMIT_S):
 
 def true_causes(launch, job):
     """Return a pattern for each reason for which ftkit may refuse a job that torchrun trains."""
-    causes = {("scheduler",): "separate Slurm jobs", ("older",): r"node 1 has .*ftkit \d|older release"}
+    causes = {
+        ("scheduler",): "different run id. If they are separate Slurm jobs",
+        ("older",): r"node 1 has .*ftkit \d|older release",
+    }
     found = [causes[one] for one in obstacles(launch) if one in causes]
     return found + ["choose another port"] * (job == 1 and launch.second == "same-port")
 
