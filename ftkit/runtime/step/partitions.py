@@ -33,7 +33,7 @@ SILENT_S = 5
 """The seconds that a host gets to answer, unless `lease_ttl` is longer. A full link may delay its answer."""
 
 NUM_PROBED = 8
-"""How many members a rank probes. A probe tests both directions, so this covers all pairs of 17 members."""
+"""How many probes a rank starts within `REPEAT_S`. With over 17 members, it takes the hosts in turn."""
 
 
 @dataclass
@@ -69,7 +69,9 @@ class Partitions:
             return None
         own, since = quorums.settings.replica_id, max(since, self._idle_at)
         addresses = {name: record.rendezvous for name, record in offer.records.items() if name != own}
-        probes = {name: self._probe(addresses[name], since, now) for name in self._probed(offer.quorum)}
+        names = self._probed(offer.quorum)
+        self._start_due([addresses[name] for name in names], since, now)
+        probes = {name: self._probes[addresses[name]] for name in names if addresses[name] in self._probes}
         is_late = any(p.is_silent is not False and now - p.began > OVERDUE_S for p in probes.values())
         quorums.doubt_network(addresses if is_late else {})
         silent = [name for name, probe in probes.items() if probe.is_silent and probe.began >= since]
@@ -81,7 +83,7 @@ class Partitions:
         return why
 
     def _probed(self, quorum: Quorum) -> list[str]:
-        """Return the members to probe.
+        """Return the members to probe. A probe tests both directions, so half of them cover all pairs.
 
         A member whose lease has expired is excluded anyway. A quorum contains a member that this rank has
         reported as unreachable only if it cannot do without it, and aborting would just use up the retries.
@@ -89,17 +91,20 @@ class Partitions:
         names = [entry.replica_id for entry in quorum.members]
         own = names.index(self._quorums.settings.replica_id)
         known = {*self._quorums.mailbox.suspects(quorum.id)[0], *self._quorums.unreached}
-        return [name for name in (names[own + 1 :] + names[:own])[:NUM_PROBED] if name not in known]
+        following = (names[own + 1 :] + names[:own])[: max(NUM_PROBED, len(names) // 2)]
+        return [name for name in following if name not in known]
 
-    def _probe(self, address: str, since: float, now: float) -> _Probe:
-        """Return the probe of an address for the wait that began at `since`, and start one if it is due."""
-        probe = self._probes.get(address, _Probe(-math.inf, is_silent=False))
-        is_outdated = probe.began < since or (not probe.is_silent and now - probe.began >= REPEAT_S)
-        if is_outdated and probe.is_silent is not None:
-            self._probes = {a: p for a, p in self._probes.items() if p.is_silent is None or p.began >= since}
-            probe = self._probes[address] = _Probe(now)
-            start_daemon("ftkit-probe", self._run, address, probe)
-        return probe
+    def _start_due(self, addresses: list[str], since: float, now: float) -> None:
+        """Probe the addresses whose last answers are the oldest, for the wait that began at `since`."""
+        self._probes = {a: p for a, p in self._probes.items() if p.is_silent is None or p.began >= since}
+        num_recent = sum(p.began >= since and now - p.began < REPEAT_S for p in self._probes.values())
+        last = {
+            address: self._probes.get(address, _Probe(-math.inf, is_silent=False)) for address in addresses
+        }
+        due = [a for a, probe in last.items() if probe.is_silent is False and now - probe.began >= REPEAT_S]
+        for address in sorted(due, key=lambda a: last[a].began)[: max(0, NUM_PROBED - num_recent)]:
+            self._probes[address] = _Probe(now)
+            start_daemon("ftkit-probe", self._run, address, self._probes[address])
 
     def _run(self, address: str, probe: _Probe) -> None:
         probe.is_silent = falls_silent(address, self._limit_s)
