@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from ftkit.checkpoint.limits import LEAST_S, limited, request
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import first_rank_folders, shared_folder
 from ftkit.frameworks.prepared import Prepared, holds_shards
@@ -94,11 +95,14 @@ class Checkpoints:
         If the script is resuming and that checkpoint is damaged, the older checkpoints next to it are tried,
         from newest to oldest.
         """
-        if input_dir is None:
-            folders = list(self._automatic().values()) if self._project.automatic_checkpoint_naming else []
-        else:
-            given = Path(input_dir).expanduser()
-            folders = with_older(given) if given.is_dir() else []
+        with limited(LEAST_S):
+            if input_dir is None:
+                folders = (
+                    list(self._automatic().values()) if self._project.automatic_checkpoint_naming else []
+                )
+            else:
+                given = Path(input_dir).expanduser()
+                folders = with_older(given) if request(f"find {given}", given.is_dir) else []
         if holds_shards(self._manager):
             folders = first_rank_folders([folder for folder in folders if _is_committed(folder)] or folders)
         if not folders:

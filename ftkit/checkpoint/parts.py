@@ -11,11 +11,14 @@ from __future__ import annotations
 
 import re
 import shutil
+import threading
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
 from ftkit.checkpoint.leftovers import describe_leftovers
+from ftkit.checkpoint.limits import limited, request
 from ftkit.checkpoint.manifest import checksum
 from ftkit.checkpoint.storage import mount_type
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
@@ -35,6 +38,10 @@ class Parts:
         """Name the folder. `location` is that of the job's `checkpoint_dir`."""
         self._snapshot_dir, self._replica_id = snapshot_dir, replica_id
         self.root = self._root_for(location)
+        self._asked_at = 0.0
+        self._has_answered = threading.Event()
+        """Cleared while the request of `_asked_at` has no answer."""
+        self._has_answered.set()
 
     def _root_for(self, location: str) -> Path:
         return Path(self._snapshot_dir, "ftkit-" + checksum(f"{location} {self._replica_id}".encode())[:16])
@@ -74,6 +81,25 @@ class Parts:
         """Create the group's folder, which only this user can open."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.root.chmod(0o700)  # This fails if another user has created the folder.
+
+    def require_answer(self, limit_s: float) -> None:
+        """Call `make_root`, and raise `StorageError` if the mount has not answered for `limit_s` seconds.
+
+        The time of an earlier request counts, so a mount that hangs for good delays only the first snapshot.
+        """
+
+        def ask() -> None:
+            try:
+                self.make_root()
+            finally:
+                self._has_answered.set()
+
+        if not self._has_answered.wait(self._asked_at + limit_s - time.monotonic()):
+            raise StorageError(f"snapshot_dir={self._snapshot_dir} does not answer. Check its mount")
+        self._has_answered.clear()
+        self._asked_at = time.monotonic()
+        with limited(limit_s):
+            request(f"open snapshot_dir={self._snapshot_dir}", ask)
 
     def make_folder(self, version: Version) -> None:
         """Create a snapshot's folder."""

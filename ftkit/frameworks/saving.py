@@ -30,6 +30,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from ftkit.checkpoint.limits import request
 from ftkit.errors import FtkitError
 
 logger = logging.getLogger(__name__)
@@ -160,6 +161,10 @@ def _flush(folder: Path) -> None:
 
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:
     """Return the folders that are named `prefix` followed by a number, with the highest number first."""
+    return request(f"list {parent}", lambda: _numbered(parent, prefix))
+
+
+def _numbered(parent: Path, prefix: str) -> dict[int, Path]:
     pattern = re.compile(re.escape(prefix) + r"(\d+)")
     paths = parent.iterdir() if parent.is_dir() else ()
     found = {int(match[1]): path for path in paths if (match := pattern.fullmatch(path.name))}

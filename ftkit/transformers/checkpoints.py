@@ -13,7 +13,7 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
-from ftkit.checkpoint.limits import LEAST_S, limited
+from ftkit.checkpoint.limits import LEAST_S, limited, request
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError
@@ -92,6 +92,7 @@ def _rotate(newest: Path, limit: int, best: str | None) -> None:
             shutil.rmtree(_backup_of(folder), ignore_errors=True)
 
 
+@limited(LEAST_S)
 def candidates(given: Any, output_dir: str) -> list[Path]:
     """Return the complete checkpoints to try for `resume_from_checkpoint=given`, with the newest first.
 
@@ -100,6 +101,7 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
 
     Raises:
         ValueError: the given folder does not exist.
+        StorageError: the folder's mount does not answer.
     """
     if not given:
         return []
@@ -107,7 +109,7 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
         parent = Path(output_dir)
         steps = {*numbered(parent, _PREFIX), *numbered(parent, _backup_of(Path(_PREFIX)).name)}
         folders = [parent / f"{_PREFIX}{step}" for step in sorted(steps, reverse=True)]
-    elif Path(given).is_dir() or _backup_of(Path(given)).is_dir():
+    elif request(f"find {given}", Path(given).is_dir) or _backup_of(Path(given)).is_dir():
         folders = with_older(Path(given))
     else:
         raise ValueError(f"resume_from_checkpoint: the folder {given} does not exist")

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.leftovers import describe_leftovers, locked
+from ftkit.checkpoint.limits import GLANCE_S, LEAST_S
 from ftkit.checkpoint.manifest import Manifest, rank_name
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.share import Share
@@ -27,7 +28,7 @@ from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.core.snapshots import Cycle, NewestSnapshot, Stage, copied_parts, writers_of
-from ftkit.errors import CheckpointError, ConfigError
+from ftkit.errors import CheckpointError, ConfigError, StorageError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.hosts import GROUP, STORED, WRITERS, Hosts
@@ -88,8 +89,8 @@ class Snapshots(Feature):
         """This rank's last finite part, which tells a new infinity from one that is there on purpose."""
 
     def _occupy(self) -> None:
-        with suppress(OSError):  # The first snapshot reports an unusable directory.
-            self._parts.make_root()
+        with suppress(OSError, StorageError):  # The first snapshot reports an unusable directory.
+            self._parts.require_answer(GLANCE_S)
             self._in_use.enter_context(locked(self._parts.root))
 
     def find(self, stored: Checkpoint | None, least_step: int) -> tuple[CheckpointStore, Checkpoint] | None:
@@ -99,6 +100,8 @@ class Snapshots(Feature):
         self._schedule.requested |= stored is None  # A snapshot counts only beside a stored checkpoint (S3).
         if self._parts.follow(self._directory.store.location):
             self._occupy()
+        with suppress(OSError):  # Unlike a directory that hangs, one that fails has no snapshot to lose.
+            self._parts.require_answer(LEAST_S)
         self._warn_of_leftovers()
         found = self._hosts.find(stored, least_step)
         if found is not None:
@@ -132,11 +135,11 @@ class Snapshots(Feature):
     def _begin(self) -> None:
         if self._transport is not None and not self._addresses and len(set(self._hosts.names)) > 1:
             self._addresses = self._hosts.gather(self._transport.address, str)
-        self._warn_of_leftovers()  # A joiner has not called `find`.
         writers = writers_of(self._hosts.names, self._settings.group_rank, are_copies=self._are_copies)
         share = None
         try:
             share = self._plan(writers)
+            self._warn_of_leftovers()  # A joiner has not called `find`.
         finally:
             # The first copy takes memory for good, so no rank begins it before all have found room.
             self._has_fitted = self._has_fitted or all(self._hosts.gather(share is not None, bool))
@@ -168,7 +171,7 @@ class Snapshots(Feature):
             )
         num_ranks = hosts.count(hosts[rank])
         files = (4 if self._addresses else 2) * share.nbytes  # old and new, also for the previous host
-        self._parts.make_root()
+        self._parts.require_answer(GLANCE_S)
         if not self._has_fitted:  # The leftovers of an earlier start may take the memory.
             self._parts.keep_only([self._cycle.complete])
         self._parts.require_room(num_ranks * files, num_ranks * max(0, share.nbytes - self._kept_bytes))
@@ -262,5 +265,7 @@ class Snapshots(Feature):
         if rank.version.step > 0 and (
             self._saver.saved >= rank.version or (rank.planned and not rank.all_leave)
         ):
-            self._parts.keep_only([])
+            with suppress(OSError, StorageError):
+                self._parts.require_answer(GLANCE_S)
+                self._parts.keep_only([])
         self._in_use.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 
 import pytest
 
@@ -104,3 +105,29 @@ def test_a_spare_that_starts_with_the_job_is_refused_once_the_job_holds_its_lock
     run.wait_exit([spare])
     assert errors([spare]) == ["ConfigError"]
     assert members[0].alive
+
+
+@pytest.mark.extended
+def test_a_replica_joins_and_trains_on_while_its_snapshot_dir_hangs(run: Job) -> None:
+    if not can_hang():
+        pytest.skip("this needs FUSE and a mount namespace")
+    members = run.start(1, *ENDLESS, snapshot_dir=run.cluster.folder / "good", snapshot_interval=0.2)
+    run.wait_step(members, 3)
+    (hung := run.cluster.folder / "hung").mkdir()
+    settings = {"checkpoint_dir": run.directory, "snapshot_dir": hung, "snapshot_interval": 0.2}
+    joiner = run.cluster.start("joiner", *JOINER, "--hang", hung, **settings)
+    run.cluster.wait(
+        lambda: joiner.stderr().count(f"snapshot_dir={hung} does not answer") > 1, "two snapshots"
+    )
+    run.cluster.wait_together([*members, joiner], since=time.monotonic())
+
+
+@pytest.mark.extended
+def test_a_start_whose_snapshot_dir_hangs_gives_up_instead_of_loading_an_older_state(run: Job) -> None:
+    if not can_hang():
+        pytest.skip("this needs FUSE and a mount namespace")
+    (hung := run.cluster.folder / "hung").mkdir()
+    groups = run.start(1, *ENDLESS, "--hang", hung, snapshot_dir=hung, timeout=30)
+    run.cluster.wait(lambda: not groups[0].alive, "the exit", timeout=110)
+    assert (errors(groups), groups[0].commits()) == (["StorageError"], [])
+    assert f"snapshot_dir={hung} does not answer" in message(groups[0])
