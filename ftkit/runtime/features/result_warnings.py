@@ -36,6 +36,8 @@ class ResultWarnings(Feature):
         if text not in self._heard and self._num_texts[line] < _MOST_TEXTS:
             self._heard.add(text)
             self._num_texts[line] += 1
+            if self._num_texts[line] == _MOST_TEXTS:
+                text += " (further warnings of this kind appear only in the replica's log)"
             self._unlogged.append(text)
             StatusWriter(*launch_pipe()).remark(PREFIX + scrub(text))
 
