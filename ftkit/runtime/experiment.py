@@ -6,16 +6,24 @@ import hashlib
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import torch
 
+from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config import REPLICA_INDEX, Settings, child_environment, is_set, launch_pipe, own_run
+from ftkit.config.paths import escape_path
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME
 from ftkit.core.experiment import Experiment
+from ftkit.errors import StorageError
 from ftkit.runtime.state.hyperparameters import as_constructed
 
 _LONGEST = 60
+_CONFIGURATIONS = {".py", ".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg"}
+_READ_BYTES = 1 << 20
+"""How much of a file is compared, together with its size. A larger file is data, not a configuration."""
 
 
 def own_experiment(
@@ -32,6 +40,7 @@ def own_experiment(
         is_named=settings.job != "default" or _has_named_replica(settings),
         training=training,
         command=_hash(repr([Path(script).name, *arguments, settings.checkpoint_dir])),
+        files=_hash_files(sys.argv),
         options={name: _short(text) for name, text in as_constructed(optimizers).items()},
     )
 
@@ -41,6 +50,25 @@ def _has_named_replica(settings: Settings) -> bool:
         return settings.replica_id != launch_pipe()[1]
     has_name = is_set("replica_id") or settings.replica_id != socket.gethostname()
     return has_name or REPLICA_INDEX in child_environment() or settings.planned_replicas > 1
+
+
+def _hash_files(words: Sequence[str]) -> dict[str, str]:
+    """Return a hash of each script or configuration file that a word names, as in `--config=run.yaml`."""
+    paths = [Path(word.rpartition("=")[2]) for word in words]
+    found = {}
+    # A joiner must not wait for a mount that hangs, so the other files are then left out.
+    with suppress(StorageError), limited(GLANCE_S):
+        for path in (path for path in paths if path.suffix in _CONFIGURATIONS):
+            with suppress(OSError):
+                found[escape_path(path.name)] = request(f"read {path}", partial(_hash_file, path))
+    return found
+
+
+def _hash_file(path: Path) -> str:
+    if not path.is_file():  # Reading a named pipe would take the script's input.
+        raise FileNotFoundError(path)
+    with path.open("rb") as file:
+        return _hash(repr((path.stat().st_size, file.read(_READ_BYTES))))
 
 
 def _short(text: str) -> str:

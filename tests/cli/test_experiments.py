@@ -2,6 +2,8 @@
 
 import pytest
 
+from ftkit.config.release import release
+
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_server"), pytest.mark.timeout(400)]
 
 SCRIPT = """
@@ -41,3 +43,13 @@ def test_two_experiments_in_one_etcd_never_merge_and_none_succeeds_untrained(sta
     assert "has trained nothing" in later.text
     advised = submit(2, FTKIT_RUN_ID="2")
     assert (advised.wait(120), advised.out[-1]) == (0, "weight -6.0")
+
+
+@pytest.mark.extended
+def test_ranks_with_different_releases_name_both(start, tmp_path):
+    """Only the launcher's release is compared between nodes, and a rank may run in another environment."""
+    other = "import os, ftkit.runtime.bootstrap as b\nif os.environ['RANK'] == '1': b.release = lambda: '9.9'"
+    (tmp_path / "train.py").write_text(other + SCRIPT)
+    run = start("run", "--standalone", "--nproc-per-node", 2, "train.py", env={"RATE": "1"})
+    assert run.wait(120) == 2
+    assert f"rank 1 has ftkit 9.9, but rank 0 has ftkit {release()}" in run.text

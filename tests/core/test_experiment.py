@@ -8,6 +8,7 @@ from ftkit.core.experiment import Experiment, objection_to_exiting, objection_to
 FIRST = Experiment(replica_id="a", command="x", options={"lr": "0.1"}, series="s", launch="1")
 RATE = {"options": {"lr": "0.2"}}
 ARGUMENTS = {"command": "y"}
+FILE, EDITED = {"files": {"run.yaml": "a"}}, {"files": {"run.yaml": "b"}}
 NAMED = {"is_named": True}
 GIVEN = {"run_id": "7", "has_given_run": True}
 SLURM_1, SLURM_2 = {"run_id": "slurm-1.0"}, {"run_id": "slurm-2.0"}
@@ -29,6 +30,7 @@ def second(**changes):
         pytest.param(SLURM_1, SLURM_2 | ARGUMENTS, "refused", id="two commands in two Slurm jobs"),
         pytest.param(SLURM_1, SLURM_2 | NAMED, "joins", id="named replicas in two Slurm jobs"),
         pytest.param(SLURM_1, SLURM_2 | NAMED | RATE, "warned", id="a named replica with another rate"),
+        pytest.param(SLURM_1 | FILE, SLURM_2 | EDITED, "refused", id="two configurations in two Slurm jobs"),
         pytest.param(SLURM_1, {}, "joins", id="a replica that is added by hand"),
         pytest.param(GIVEN, GIVEN | ARGUMENTS, "joins", id="Kubernetes and Ray"),
         pytest.param(GIVEN, GIVEN | RATE, "warned", id="one run id with two rates"),
@@ -61,6 +63,7 @@ def test_a_rolling_change_is_admitted_but_an_earlier_job_on_the_same_host_is_no_
         pytest.param({}, True, NAMED, True, id="a repeated command of a named job"),
         pytest.param(ARGUMENTS, True, NAMED | ARGUMENTS, True, id="the same with arguments per replica"),
         pytest.param({}, True, NAMED | ARGUMENTS, False, id="a named job with new arguments"),
+        pytest.param(FILE, True, NAMED | EDITED, False, id="a named job with an edited configuration"),
         pytest.param(GIVEN, True, GIVEN | RATE, False, id="a new rate without a new run id"),
         pytest.param(GIVEN, True, GIVEN | ARGUMENTS, True, id="a requeue with the time in an argument"),
         pytest.param(None, False, {"launch": "1"}, True, id="a slow replica of the same launcher"),
