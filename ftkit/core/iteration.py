@@ -9,6 +9,8 @@ A failure can interrupt one replica in the discriminator's step before another r
 The first replica then moves on to the generator, and they would average gradients of different parameters. A
 replica that is *out of step* in this way skips the remaining updates of its iteration.
 
+`Iteration` owns the position in the loop. Between two steps, it is the one that its `Turns` predict.
+
 The module has no I/O. `Rank` reports the commits, and `loop/iterations.py` carries out the outcome for
 plain loops and for all adapters.
 """
@@ -19,6 +21,7 @@ from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
 from ftkit.core.status import Greeting, GroupStatus
+from ftkit.core.turns import Turns
 
 
 class Progress(Enum):
@@ -46,30 +49,23 @@ class Iteration:
         self.can_undo = False
         self._holders: set[str] = set()
         """The replicas on whose batches the committed updates have trained."""
-        self.place = 0
-        """The index of the current or next optimizer step within one iteration of the training loop.
-
-        A replica that joins the job begins at index 0.
-        """
-        self.is_out_of_step = False
-        """Whether the peers are at a different optimizer step of the loop iteration than this rank.
-
-        If so, this rank commits nothing until the next iteration.
-        """
+        self.turns = Turns()
+        """The order of the script's updates. The optimizers and the loops report their events to it."""
+        self._begun_at: int | None = None
+        """The place of the step that has begun, until its vote. A step keeps its place even if it fails."""
+        self._skips_from: int | None = None
+        """The latest place at which this rank was found to be out of step."""
         self.is_ahead = False
         """Whether this rank must wait until another rank of its replica group has left a failed step.
 
         This happens if the failure occurred after the other rank began the step, but before this rank did.
         """
-        self._has_begun = False
-        """Whether the current optimizer step has begun. The value stays True if that step fails."""
         self._is_interrupted = False
         """Whether a quorum has failed since the top of the loop. A bare loop declares no `progress`."""
-        self.has_top = False
-        """Whether it is known which optimizer step comes first in an iteration of the training loop.
+        self._has_top = False
+        """Whether it was known, when the latest step began, which update comes first in an iteration.
 
-        Until the first step is known, the replicas cannot compare their positions in the loop. They all
-        report position 0.
+        Until then, the replicas cannot compare their positions in the loop. They all report position 0.
         """
 
     # -- keeping or repeating --------------------------------------------------------------------------
@@ -140,29 +136,44 @@ class Iteration:
     # -- joining, leaving and staying in step ----------------------------------------------------------
 
     @property
+    def place(self) -> int:
+        """The index of the current or next optimizer step in the iteration. A joiner begins at index 0."""
+        begun_at = self._begun_at  # Another thread may end the step meanwhile.
+        return self.turns.following if begun_at is None else begun_at
+
+    @property
+    def _has_begun(self) -> bool:
+        return self._begun_at is not None
+
+    @property
     def is_at_top(self) -> bool:
         """Whether the next update is the first of an iteration, so that a replica may join or leave."""
         return self.place == 0
 
+    @property
+    def is_out_of_step(self) -> bool:
+        """Whether the peers are at another update, so that this rank commits nothing in this iteration."""
+        skips_from = self._skips_from
+        return skips_from is not None and self.place >= skips_from  # A lower place is in a new iteration.
+
+    def _skip_if(self, is_out_of_step: bool) -> None:
+        self._skips_from = self.place if is_out_of_step else None
+
     def begin(self, *, can_commit: bool = True) -> None:
         """Record that a step begins. A quorum that cannot commit skips the rest of an iteration."""
-        self._has_begun = True
+        self._begun_at, self._has_top = self.place, self.turns.has_top
         self._is_interrupted &= self.place > 0
-        self.is_out_of_step |= self.place > 0 and not can_commit
+        self._skip_if(self.is_out_of_step or (self.place > 0 and not can_commit))
 
-    def end(self, following: int) -> None:
-        """Record that the current optimizer step is over, whether it was committed or discarded.
-
-        `following` is the index of the next step within the loop iteration. An index of 0 starts a new
-        iteration.
-        """
-        self.place, self._has_begun = following, False
-        self.is_out_of_step = self.is_out_of_step and following > 0
+    def end(self) -> None:
+        """Record that the step is over, committed or not, and move to the place that `turns` predicts."""
+        was_out_of_step, self._begun_at = self.is_out_of_step, None
+        self._skip_if(was_out_of_step and not self.is_at_top)
 
     @property
     def position(self) -> int:
         """This rank's position in the training loop, for its `Greeting`."""
-        return 2 * self.place + self._has_begun if self.has_top or self.can_undo else 0
+        return 2 * self.place + self._has_begun if self._has_top or self.can_undo else 0
 
     def met(self, greetings: Greeting) -> None:
         """Check whether all replicas are at the same position in the training loop.
@@ -170,7 +181,7 @@ class Iteration:
         If the positions differ, a rank in the middle of an iteration commits nothing more in that iteration.
         """
         differ = greetings.max_position != greetings.min_position
-        self.is_out_of_step = differ and (self.place > 0 or self._has_begun)
+        self._skip_if(differ and (self.place > 0 or self._has_begun))
 
     def group_status(self) -> tuple[int, int]:
         """Return this class's fields of `GroupStatus`."""
@@ -181,5 +192,5 @@ class Iteration:
 
         Ranks that ran different steps would deadlock in the group's own collectives, such as those of FSDP.
         """
-        self.is_out_of_step = bool(status.is_out_of_step)
+        self._skip_if(bool(status.is_out_of_step))
         self.is_ahead = status.has_begun > self._has_begun

@@ -722,15 +722,14 @@ class Rank:
         if self.version == FRESH:
             self.version = Version(self.quorum.id, 0)
 
-    def begin(self, *, has_top: bool = False) -> None:
-        """Begin a training step. `Iteration.has_top` explains the argument.
+    def begin(self) -> None:
+        """Begin a training step.
 
         If the peers are at a different optimizer step of the training loop, no step begins, and the phase
         stays `READY`.
         """
         assert self.phase is Phase.READY, self.phase
         self.rests = False
-        self.loop.has_top = has_top
         too_few = self.quorum is not None and len(self.quorum.members) < self._min_replicas
         self.loop.begin(can_commit=not too_few)
         self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING

@@ -9,12 +9,12 @@ A job *measures* its first batch. That batch has a savepoint, but is expected to
 scripts. It *overruns* if a second step begins in it. A join or an exit that was agreed too early then repeats
 the batch.
 
-All guesses about the updates of an iteration are in this module.
+All guesses about the updates of an iteration are in this module. `Iteration` owns its object.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from weakref import WeakSet
 
@@ -101,6 +101,11 @@ class Turns:
         if len(self.optimizers) < 2:
             return max(self.per_batch, default=1) > 1
         return self._knows_top or self._num_votes < ALONE
+
+    def load(self, lengths: Sequence[int] | None, per_batch: Sequence[int]) -> None:
+        """Take the replicated attributes from a peer or a checkpoint."""
+        self.lengths[:] = lengths or self.lengths  # A savepoint may hold this list.
+        self.per_batch = list(per_batch)
 
     def merge(self, optimizer: object) -> None:
         """Remove `optimizer` from the recorded order in which the script calls its optimizers.

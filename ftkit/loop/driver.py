@@ -102,6 +102,7 @@ class Loops(Feature):
         self.script = script
         self._driver = driver
         self._step = step
+        self._turns = step.rank.loop.turns
         self._state = state
         self._writer = writer
         self._has_loader = has_loader
@@ -261,8 +262,7 @@ class Loops(Feature):
         def num_done() -> int:
             return self._driver.current_step() if script.num_iterations is None else script.num_iterations
 
-        turns = self._step.passes.turns
-        with self._loop("steps", number, num_done) as runs, turns.declared():
+        with self._loop("steps", number, num_done) as runs, self._turns.declared():
             if self._needs_example("steps"):
                 yield number - 1
             while runs and self._begin_step("steps", lambda: num_done() >= number):
@@ -276,7 +276,7 @@ class Loops(Feature):
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if not num_idle:
                     self._end_iteration()
-                    turns.restart()
+                    self._turns.restart()
 
     @contextmanager
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
@@ -343,7 +343,7 @@ class Loops(Feature):
             self._driver.end_data()
         # An iteration that the script counts is undone as a whole, and not batch by batch.
         is_first = is_led and not self._step.started and script.iteration is None
-        if is_first or self._step.passes.turns.has_overrun:  # The last body may have begun this batch's step.
+        if is_first or self._turns.has_overrun:  # The last body may have begun this batch's step.
             self._end_iteration()
         if not is_led:
             self._hold_schedulers(is_batch_over=self.pace.waits)
@@ -505,7 +505,7 @@ class Loops(Feature):
         self.pace.commit()
         self.script.commit()
         if self.script.iteration is not None:
-            self._step.passes.turns.commit(self.script.iteration)
+            self._turns.commit(self.script.iteration)
         self._mark = self._tail_mark = Savepoint()  # The copies may be large.
         self._state.rewind.clear()
         self._saved_after_break = False
@@ -551,8 +551,8 @@ class Loops(Feature):
         found = self._position(is_replicated=self._state.in_callback)
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
         optional["renews_loaders"] = self.epoch_loaders.were_used
-        optional["updates"] = script.num_iterations and [*self._step.passes.turns.lengths]
-        optional["updates_per_batch"] = self._step.passes.turns.per_batch
+        optional["updates"] = script.num_iterations and [*self._turns.lengths]
+        optional["updates_per_batch"] = self._turns.per_batch
         if "stage" in found:
             found["rewind"] = self._tail_mark.export() if script.has_tail_mark else None
             optional["loaders"] = self.epoch_loaders.state_dict()
@@ -571,9 +571,7 @@ class Loops(Feature):
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
-        self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
-        per_batch = position.get("updates_per_batch", [])  # An older state has only the last batch's number.
-        self._step.passes.turns.per_batch = [per_batch] if isinstance(per_batch, int) else per_batch
+        self._turns.load(position.get("updates"), position.get("updates_per_batch", []))
         self._received_tail, self._saved = position.get("rewind"), None
 
     def _protect_received(self) -> None:

@@ -65,7 +65,7 @@ class Iterations(Feature):
         self._quorums = step.quorums
         self._machine = step.rank.loop
         self._updates = step.passes.updates
-        self._turns = step.passes.turns
+        self._turns = self._machine.turns
         self._pace = pace
         self._warn = warn
         self._parts: list[Callable[[], Iterable[Any]]] = []

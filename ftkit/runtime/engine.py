@@ -365,7 +365,7 @@ class Engine:
             return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
-            is_within = self.step.passes.turns.following or self.state.postpones_save()
+            is_within = not self.step.rank.loop.is_at_top or self.state.postpones_save()
             is_between_steps = not (self.step.started or self.step.committing or is_within)
             if wait and is_between_steps and driver.joined and not driver.closed:
                 return self.checkpoints.save(Reason.REQUESTED)

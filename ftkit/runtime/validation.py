@@ -123,7 +123,8 @@ class ValidationSave(Feature):
         """
         passes = self._step.passes
         computes = self._step.started and passes.num_forwards + passes.num_begun > 0
-        return not (computes or self._step.committing or passes.turns.following or self._state.in_callback)
+        is_busy = computes or self._step.committing or self._state.in_callback
+        return self._step.rank.loop.is_at_top and not is_busy
 
     def on_tick(self) -> None:
         """Notice a long pause of a leaving replica, and hook the models."""

@@ -122,16 +122,22 @@ def test_a_leaving_member_waits_briefly_for_a_quorum_without_it() -> None:
     assert not rank.planned
 
 
+def move(rank: Rank, place: int) -> None:
+    """End the step, with this place predicted for the next one."""
+    rank.loop.turns.following = place
+    rank.loop.end()
+
+
 def test_a_leaving_member_completes_an_iteration_with_several_updates_unless_that_takes_long() -> None:
     """The last checkpoint of a preempted GAN would otherwise hold the critic's update alone."""
     rank = ready()
     rank.begin()
     rank.leave("SIGTERM", 10.0)
-    rank.loop.end(1)
+    move(rank, 1)
     assert ALL_LEAVE not in rank.ballot(ok=True, ready=None)
     assert not rank.leaves_now(10.0 + LEAVE_S)
     assert rank.leaves_now(10.0 + ITERATION_S)
-    rank.loop.end(0)
+    move(rank, 0)
     assert ALL_LEAVE in rank.ballot(ok=True, ready=None)
     assert rank.leaves_now(10.0 + LEAVE_S)
 
@@ -166,7 +172,8 @@ def test_no_replica_joins_in_the_middle_of_a_loop_with_several_steps() -> None:
     rank = ready()
     following = quorum(8, "abc", after=7)
     assert rank.offer(following)
-    for rank.loop.place, number in ((1, 7), (0, 8)):
+    for place, number in ((1, 7), (0, 8)):
+        move(rank, place)
         want = rank.want(offered=8)
         assert want.shrink_only is want.few_will_do is (rank.loop.place > 0)
         rank.phase = Phase.COMPUTING
@@ -229,17 +236,37 @@ def test_a_step_is_salvaged_if_all_members_can_continue_it(cannot: int, other: V
 def test_a_member_that_is_ahead_in_its_loop_continues_alone_to_the_top() -> None:
     """The others are about to begin the step that it has lost, and would average it with its next step."""
     rank = fail_in_step()
-    rank.loop.has_top = True
-    rank.loop.end(0)
+    rank.loop.turns.load(None, [3])
+    move(rank, 0)
     rank.loop.begin()
     assert rank.offer(quorum(8))
     greet(rank, MINE, cannot=1, loop=Iteration())
     for following, counts in ((1, False), (2, False), (0, True)):
         assert rank.loop.is_out_of_step
-        rank.loop.end(following)
+        move(rank, following)
         assert go_on(rank) is Phase.READY
-        rank.begin(has_top=True)
+        rank.begin()
         assert (rank.phase is Phase.COMPUTING) is counts
+
+
+def test_an_iteration_that_ends_earlier_than_predicted_brings_the_rank_back_in_step() -> None:
+    """No vote follows its last update, and the rank would otherwise lose the whole next iteration."""
+    loop = Iteration()
+    loop.turns.load(None, [3])
+    loop.turns.begin_batch(lambda: True)
+    for can_commit in (True, False):
+        loop.begin(can_commit=can_commit)
+        loop.turns.take(loop)
+        loop.end()
+    assert (loop.place, loop.is_out_of_step) == (2, True)
+    loop.turns.end_batch(is_whole=False)
+    assert (loop.place, loop.is_out_of_step) == (0, False)
+    loop.turns.begin_batch(lambda: True)
+    for _ in range(3):
+        loop.begin()
+        assert not loop.is_out_of_step
+        loop.turns.take(loop)
+        loop.end()
 
 
 def test_a_rank_waits_for_a_rank_of_its_group_that_is_still_in_a_lost_step() -> None:
@@ -304,7 +331,7 @@ def test_only_a_whole_iteration_ends_a_row_of_failures(place: int) -> None:
         rank.offer(quorum(number, "a"))
         greet(rank)
         rank.begin()
-        rank.loop.end(place)
+        move(rank, place)
         assert rank.conclude(rank.count(rank.ballot(ok=True, ready=None)))
         rank.applied()
         rank.fail("out of memory", own=True)

@@ -31,11 +31,10 @@ def test_each_optimizer_trains_on_each_sample_once_per_epoch(loader, loop, fails
     assert turns.sums() == [42, 42]
 
 
-@pytest.mark.parametrize("stored", [2, [2]], ids=str)
-def test_a_stored_number_of_updates_protects_the_first_batch_in_either_format(stored):
+def test_a_stored_number_of_updates_protects_the_first_batch():
     with ftkit.Manager(alone=True) as manager:
         turns, loader = Turns(manager, fails_at=1, num_models=1), LOADERS["prepared"](manager)
-        loops_of(manager).move_to({"epoch": 0, "updates_per_batch": stored})
+        loops_of(manager).move_to({"epoch": 0, "updates_per_batch": [2]})
         for batch in by_epochs(manager, loader):
             turns.update(0, batch)
             turns.update(0, batch)

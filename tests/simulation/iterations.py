@@ -1,8 +1,11 @@
 """Simulate iterations with several updates through failed steps, bad batches, deaths, joins and resumes.
 
-The real `Iteration`, `Ledger`, `Script`, `Triage` and `Pace` decide, and `Member` connects them as
-`ftkit.loop` does. Its peer only takes batches, dies and returns. The weights are a count of the batches on
-which each update has trained. At the end, each good batch must count once in each epoch and update.
+The real `Iteration` with its `Turns`, `Ledger`, `Script`, `Triage` and `Pace` decide, and `Member` connects
+them as `ftkit.loop` does. Its peer only takes batches, dies and returns. The weights are a count of the
+batches on which each update has trained. Each good batch must count once in each epoch and update.
+
+Only the script knows how many updates it makes. `Turns` must predict which iterations need a savepoint, and
+after which vote the peer may return.
 """
 
 from __future__ import annotations
@@ -19,6 +22,12 @@ from ftkit.loop.pace import Batch, Pace
 from tests.simulation.world import Violation
 
 EPOCHS, BOTH = 3, ("a", "b")
+FORMS = ("round", "turns", "counted")
+"""One optimizer makes all updates of a batch, or each has its own, or the script counts its iterations."""
+
+
+class Optimizer:
+    """Stands for an optimizer, of which `Turns` knows only the identity."""
 
 
 class Member:
@@ -27,6 +36,8 @@ class Member:
     def __init__(self, dice: random.Random, seen: Counter) -> None:
         self.dice, self.seen = dice, seen
         self.num_updates, self.length = dice.randint(1, 3), dice.choice((6, 8))
+        self.form = dice.choice(FORMS)
+        self.optimizers = [Optimizer() for _ in range(self.num_updates if self.form == "turns" else 1)]
         self.bad = dice.choice((None, None, 0, 2))
         """The position of a batch whose first update has no finite gradient."""
         self.members = BOTH
@@ -39,11 +50,19 @@ class Member:
         self.iteration, self.ledger, self.script, self.pace = Iteration(), Ledger(), Script(), Pace()
         self.triage = Triage(is_on=True, most_faults=30)
         self.skipped: set = set()
+        self.turns = self.iteration.turns
+        self.turns.optimizers.update(self.optimizers)
+        self.turns.is_declared = self.form == "counted"
+        self.has_overrun = False
+        self.num_watched = 0
+        """How many iterations this process has kept."""
 
     def resume(self) -> None:
         position = self.script.position(has_finished=False, skips_tail=True)
         place, counts = self.ledger.place, self.pace.state_dict()
+        lengths, per_batch = self.turns.lengths, self.turns.per_batch
         self.start_process()
+        self.turns.load(lengths, per_batch)
         self.script.load(position)
         self.ledger.move_to(place)
         self.pace.load_state_dict(counts)
@@ -68,7 +87,10 @@ class Member:
         self.num_tries += 1
         if self.num_tries > 1000:
             raise Violation("progress", "an iteration is repeated forever")
-        iteration.open(can_undo=self.num_updates > 1)
+        if self.form != "counted":
+            self.turns.begin_batch(lambda: True)
+        iteration.open(can_undo=self.turns.has_top or self.turns.is_measuring)
+        lengths, self.has_joined = [*self.turns.lengths], False
         weights, progress, counts = self.weights.copy(), self.script.progress(), self.pace.state_dict()
         batches = self.draw()
         verdicts = [self.update(number, batches) for number in range(self.num_updates)]
@@ -77,15 +99,33 @@ class Member:
             self.weights = weights
             self.script.return_to(progress)
             self.take_back_pace(counts)
-            if any(verdicts):
+            self.turns.load(lengths, self.turns.per_batch)
+            if any(verdicts) and not self.is_surprised():
                 raise Violation("retries", "an undone iteration has ended a row of failures")
         elif iteration.is_intact:
             self.num_kept += 1
+            self.num_watched += 1
+            self.check_top()
             if self.num_calls != min(self.num_kept, EPOCHS * self.length // 2) - 1:
                 raise Violation("rate", f"iteration {self.num_kept} follows {self.num_calls} calls")
             self.num_calls += not self.pace.waits
         ledger.end_iteration(not iteration.must_repeat)
+        self.turns.end_batch(is_whole=iteration.is_intact)
         iteration.close()
+        if self.form == "counted":
+            self.turns.restart()
+
+    def is_surprised(self) -> bool:
+        """Return whether the first batch has overrun for the first time, which may reset the retries."""
+        is_new = self.turns.has_overrun and not self.has_overrun
+        self.has_overrun |= is_new
+        return is_new
+
+    def check_top(self) -> None:
+        """Require that the last vote of a kept iteration was predicted, once there was time to learn it."""
+        num_seen = self.num_watched if self.form == "turns" else self.num_kept
+        if num_seen > 1 and not self.iteration.is_at_top:
+            raise Violation("join", f"no replica could join after iteration {self.num_kept}")
 
     def take_back_pace(self, counts: list) -> None:
         self.pace.load_state_dict(counts)
@@ -107,13 +147,17 @@ class Member:
     def update(self, number: int, batches: dict) -> bool:
         """Vote on one update, and return whether that has reset the count of retries."""
         iteration, ledger, dice = self.iteration, self.ledger, self.dice
+        self.turns.begin_step()
+        if self.has_joined and iteration.can_undo:  # The join was agreed too early, as in `Iterations.met`.
+            iteration.cut_short()
         iteration.begin()
         fails, resets = dice.random() < 0.08, False
         if dice.random() < 0.1:  # The survivor salvages the step, unless no later one could take the batch.
             self.members = ("a",)
             fails |= number == 0 and (self.is_last or self.triage.is_searching)
         fails |= iteration.is_intact and not iteration.admits(self.members)
-        iteration.end((number + 1) % self.num_updates)
+        self.turns.take(self.optimizers[number % len(self.optimizers)])
+        iteration.end()
         if fails or not self.approves(number, batches):
             iteration.fail()
             iteration.interrupt()
@@ -125,12 +169,15 @@ class Member:
             resets = iteration.commit()
             self.pace.commit()
             self.script.commit()
+            if self.form == "counted":
+                self.turns.commit(self.num_kept)
             if number == 0:
                 ledger.commit(self.members)
                 iteration.rely_on(self.members)
                 if self.is_last:
                     self.script.commit_last_batch("data")
-        if iteration.is_at_top and dice.random() < 0.3:
+        self.has_joined = iteration.is_at_top and self.members != BOTH and dice.random() < 0.3
+        if self.has_joined:
             self.members = BOTH
         return resets
 

@@ -8,6 +8,7 @@ import pytest
 from ftkit.core.iteration import Iteration, Progress
 from ftkit.core.script import Script
 from ftkit.core.triage import Action, Data, Measurement, Triage
+from ftkit.core.turns import Turns
 from ftkit.data.ledger import Ledger
 from tests.simulation.iterations import BOTH, Member, simulate
 from tests.simulation.seeds import commit
@@ -29,6 +30,10 @@ def forgets_skips(ledger, is_kept, end=Ledger.end_iteration):
     end(ledger, is_kept)
 
 
+def never_measures(turns, _, begin=Turns.begin_batch):
+    begin(turns, lambda: False)
+
+
 def judging(judge=Triage.judge, **wrong):
     return lambda triage, reports, **facts: judge(triage, reports, **facts | wrong)
 
@@ -36,6 +41,10 @@ def judging(judge=Triage.judge, **wrong):
 BUGS = {
     "a dead replica takes its batch with it": ("once", Iteration, "admits", lambda *_: True),
     "the members change between two updates": ("once", Iteration, "is_at_top", True),
+    "the first batch gets no savepoint": ("once", Turns, "begin_batch", never_measures),
+    "a first batch that goes on is not noticed": ("once", Turns, "begin_step", lambda _: None),
+    "a resume forgets the number of updates": ("join", Turns, "load", lambda *_: None),
+    "the end of a counted iteration is not learned": ("join", Turns, "commit", lambda *_: None),
     "an undone last batch ends the epoch": ("once", Script, "return_to", lambda *_: None),
     "a draw is final at once": ("once", Ledger, "end_iteration", lambda *_: None),
     "an undone iteration forgets its skips": ("skip", Ledger, "end_iteration", forgets_skips),

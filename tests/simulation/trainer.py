@@ -200,6 +200,7 @@ class Process:
             patience_s=PATIENCE_S,
         )
         self.rank.version = version
+        self.rank.loop.turns.load(None, [job.num_places])
         self.state: int | None = state
         self.drifted = False
         """Whether this rank's state may have diverged since the last comparison."""
@@ -646,7 +647,9 @@ class Process:
     # -- a step -----------------------------------------------------------------------------------------
 
     def _compute(self) -> None:
-        self.rank.begin(has_top=self.replica.job.num_places > 1)
+        if self.rank.loop.is_at_top:
+            self.rank.loop.turns.begin_batch(lambda: True)
+        self.rank.begin()
         self.num_steps, self._is_in_step = self.num_steps + 1, True
         self._open = False
         ends = self._reduce if self.rank.phase is Phase.COMPUTING else self._end_lost
@@ -662,7 +665,8 @@ class Process:
     def _end_step(self) -> None:
         if self._is_in_step:
             self._is_in_step = False
-            self.rank.loop.end((self.rank.loop.place + 1) % self.replica.job.num_places)
+            self.rank.loop.turns.take(self)
+            self.rank.loop.end()
 
     def _resume(self) -> None:
         self.world.say(self.name, "salvages its step")

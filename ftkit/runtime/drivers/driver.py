@@ -206,7 +206,7 @@ class StepDriver:
                 self._step.vote()
                 self._features.call(Feature.on_abort)
             self._features.call(Feature.on_give_up)
-        self._step.passes.turns.restart()
+        self._step.rank.loop.turns.restart()
         self._writer.choose()
 
     @contextmanager

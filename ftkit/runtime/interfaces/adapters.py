@@ -36,7 +36,7 @@ class AdapterInterface(StepInterface):
         self.is_left_out = standing.is_left_out
         self.participating_rank = standing.participating_rank
         self.replicate_ranks = copies.declare
-        self.restart_turns = step.passes.turns.restart
+        self.restart_turns = step.rank.loop.turns.restart
         self.follow_scaler = step.passes.norms.follow
         self.declare_position = state.positions.add
         self.end_validation = state.rewind.end
@@ -64,7 +64,7 @@ class AdapterInterface(StepInterface):
     @property
     def awaits_optimizer(self) -> bool:
         """Whether another optimizer has its turn in this iteration of the script's loop."""
-        return bool(self._step.passes.turns.following)
+        return not self._step.rank.loop.is_at_top
 
     def objects(self) -> Mapping[str, Stateful]:
         """Return the objects that the script has passed as `state=` or to `register_state`."""

@@ -50,11 +50,10 @@ class Rehearsal(Feature):
         if may_rehearse and is_allowed:
             self._begin()
         if step.rank.role is Role.REHEARSING:
-            if may_rehearse and (not self._has_voted or step.passes.turns.following):
+            if may_rehearse and not (self._has_voted and step.rank.loop.is_at_top):
                 return
             copied_step = step.current_step
             self.end()
-            step.passes.turns.restart()
             step.join()
             self._refuse_outdated_result(copied_step)
         step.join()
@@ -87,6 +86,7 @@ class Rehearsal(Feature):
         quorums = self._quorums
         if quorums.rank.role is Role.REHEARSING:
             quorums.rehearse_in(None)
+            quorums.rank.loop.turns.restart()
             quorums.progress.note_rehearsal(0.0)
             quorums.timer.take()  # The job has lost none of this time.
             quorums.record("rehearsed", seconds=time.monotonic() - self._began)

@@ -48,10 +48,11 @@ class Passes:
     attributes, but only this class assigns them.
     """
 
-    def __init__(self, timer: StepTimer | None = None) -> None:
+    def __init__(self, timer: StepTimer | None = None, turns: Turns | None = None) -> None:
         """Create an empty record.
 
         `timer` is told about the intervals between passes, in which the script may be loading a batch.
+        `turns` belongs to the rank's `Iteration`, and is told about each update.
         """
         self.timer = timer or StepTimer()
         self._has_several_passes = False
@@ -89,7 +90,7 @@ class Passes:
         wrapper.
         """
         self.norms = Norms()
-        self.turns = Turns()
+        self.turns = turns or Turns()
         self.updates = Updates(self)
         self.has_lanes = False
         """Whether the iteration's latest batch is from lanes. A filler stays one in all of its updates."""

@@ -69,7 +69,7 @@ class TrainingStep:
         self.shardings_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
-        self.passes = Passes(self._timer)
+        self.passes = Passes(self._timer, self.rank.loop.turns)
         self.drops = Drops(self.passes)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
@@ -210,9 +210,7 @@ class TrainingStep:
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
-        self.passes.turns.begin_step()
-        if self.rank.loop.place != self.passes.turns.following:  # The last vote's prediction was wrong.
-            self.rank.loop.end(self.passes.turns.following)
+        self.rank.loop.turns.begin_step()
         if self.rank.keeps_peers_waiting:
             self._end_deferral()
         elif self.rank.lacks_members:
@@ -272,7 +270,7 @@ class TrainingStep:
         if self.rank.role is Role.REHEARSING:
             self.collectives.fail()  # The all-reduces of a failed step return at once.
         else:
-            self.rank.begin(has_top=self.passes.turns.has_top)
+            self.rank.begin()
             if self.rank.loop.is_out_of_step:
                 self.collectives.fail()
                 return False
@@ -574,7 +572,7 @@ class TrainingStep:
             self._features.call(Feature.before_ballot)
             self.started = False
             self.questions.vote()
-            self.rank.loop.end(self.passes.turns.following)
+            self.rank.loop.end()
             # In any other phase, salvaging the step has failed.
             committed = self.rank.phase is Phase.COMPUTING and self._decide()
         finally:
