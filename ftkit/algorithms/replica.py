@@ -38,10 +38,10 @@ from ftkit.algorithms.torch_inside import (
     outside_compiler,
     watch_backward,
 )
+from ftkit.algorithms.unused import Skipped, Usage
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
-from ftkit.runtime.state.host_copy import HostCopy, to_device
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, is_inside_torch_ddp
 from ftkit.runtime.step.collectives import Collective
 from ftkit.telemetry.audible import AboutResult
@@ -57,6 +57,8 @@ class _Pass:
     averages: bool
     """Whether the pass averages its gradients; otherwise it only accumulates them."""
     buckets: list[Bucket]
+    num_allreduces: int = 0
+    """The value of `WrapperInterface.num_allreduces` when the pass began."""
     arrived: set[int] = field(default_factory=set)
     """The ids of the parameters whose gradients are ready. A tensor's own hash is a slow Python call."""
     awaited: set[int] = field(default_factory=set)
@@ -73,6 +75,7 @@ class _Pass:
     """The CUDA streams on which gradients are computed."""
     sends_early: bool = True
     """Whether a further bucket may be sent before the pass ends."""
+    skipped: Skipped = field(default_factory=Skipped)
 
 
 class Replica:
@@ -131,6 +134,14 @@ class Replica:
         self._planned = BucketCache(self._make_buckets)
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
+        self._skips_unused = False
+        """Whether a bucket is sent without waiting for the parameters that are not in the graph.
+
+        That requires `find_unused_parameters`, and a previous pass in which the script began no all-reduce.
+        Replicas that use different parameters could otherwise order that all-reduce and a bucket differently.
+        """
+        self._hides_gradients = False
+        """Whether a pass has ever produced gradients that its graph did not show."""
         self.last_backward: int | None = None
         self.syncs_gradients, self._has_told = True, False
         self._owes_in = 0
@@ -529,6 +540,7 @@ class Replica:
         if (
             key in running.arrived
             and running.nested
+            and not running.skipped.seen  # otherwise all buckets are sent again
             and any(key in bucket.ids for bucket in running.buckets[: len(running.sent)])
         ):
             raise ConfigError(
@@ -549,7 +561,8 @@ class Replica:
 
     def _begin(self, number: int, parameter: torch.Tensor | None = None) -> _Pass:
         self._make_ready()
-        self._pass = running = _Pass(number, self._fsdp_averages(parameter), self._buckets)
+        running = _Pass(number, self._fsdp_averages(parameter), self._buckets, self._runtime.num_allreduces)
+        self._pass = running
         if running.averages:
             # FSDP2 and DDP reduce their last gradients in such a callback too, so queue ours from there.
             is_second = self._model.is_sharded or self._model.has_ddp
@@ -582,7 +595,10 @@ class Replica:
             or len(self._passes.replicas) > 1  # replicas may use the models in any order (H4)
             or (self._finds_unused and self._batch_norms.layers)  # their collectives keep their order, too
         )
-        if running.sends_early:
+        # The backward pass of `all_gather` has an all-reduce, which a joiner's rehearsal does not show.
+        if running.sends_early and self._skips_unused and not self._passes.gathered[0]:
+            running.awaited = running.skipped.awaited(running.buckets[at].parameters, running.arrived)
+        elif running.sends_early:
             running.awaited = running.buckets[at].ids - running.arrived
         return running.sends_early and not running.awaited
 
@@ -610,9 +626,8 @@ class Replica:
         """End a backward pass: send the remaining buckets, wait for the other groups, apply the averages."""
         running, self._pass = self._pass, None
         assert running is not None, "a pass has begun"
-        while len(running.sent) < len(running.buckets):
-            self._send(running)
-        missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
+        self._send_rest(running)
+        usage = self._count_users(running) if self._finds_unused and self._names else None
         may_lack = self._model.sparse or not all(bucket.is_complete for bucket in running.buckets)
         unused = [p for p in self._names if p.grad is None] if may_lack and not self._finds_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
@@ -623,27 +638,30 @@ class Replica:
         sparse = [p for p in self._model.sparse if p.requires_grad]
         if sparse and not self._runtime.shardings_differ():
             average_sparse(self._manager, sparse)
-        if missing and users is not None:  # as in torch's DDP, only then does the CPU wait for the counts
-            self._drop_unused(missing, users)
+        if usage is not None:
+            usage.drop_unused()
         self._owes_in = self._expects_in = 0
 
-    def _count_users(self) -> tuple[dict[int, torch.Tensor], torch.Tensor | None]:
-        """Count the replicas that have a gradient for each trained parameter, with one all-reduce.
+    def _send_rest(self, running: _Pass) -> None:
+        while len(running.sent) < len(running.buckets):
+            self._send(running)
 
-        The result is a pair. The first item holds the parameters that have no gradient on this replica, by
-        index. The second item holds the counts, or is None if the step has failed.
-        """
-        trained = list(self._names)
-        missing = {index: p for index, p in enumerate(trained) if p.grad is None}
-        users = to_device([p.grad is not None for p in trained], torch.int32, trained[0].device)
-        return missing, users if self._manager.allreduce(users, average=False).wait() else None
-
-    def _drop_unused(self, missing: Mapping[int, torch.Tensor], users: torch.Tensor) -> None:
-        """Remove the gradients of the parameters that no replica has used; see `_count_users`."""
-        counts = HostCopy(users).get().tolist()
-        for index, parameter in missing.items():
-            if not counts[index]:
-                parameter.grad = None
+    def _count_users(self, running: _Pass) -> Usage:
+        """Find out which parameters the replicas have used. Repeat the buckets if one was sent too early."""
+        is_stale = bool(running.skipped.seen) and (running.nested or running.skipped.have_changed())
+        self._hides_gradients |= is_stale or running.nested
+        if running.number != OUTSIDE:
+            # FSDP2 computes the gradients of other tensors than the sharded parameters.
+            is_visible = not (self._hides_gradients or self._model.is_sharded)
+            self._skips_unused = is_visible and running.num_allreduces == self._runtime.num_allreduces
+        expects_stale = running.nested or bool(running.skipped.seen)
+        usage = Usage(self._manager, list(self._names), is_stale=is_stale, expects_stale=expects_stale)
+        if usage.agree_to_resend():
+            for bucket, average in zip(running.buckets, running.sent, strict=True):
+                bucket.free(is_lost=not average.wait())
+            running.sent.clear()
+            self._send_rest(running)
+        return usage
 
     def _forget(self) -> None:
         """Forget the backward pass in progress, because the step was abandoned."""

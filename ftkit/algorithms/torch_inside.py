@@ -116,6 +116,16 @@ def accumulates_all_gradients() -> bool:
     return bool(_torch.autograd._is_checkpoint_valid())
 
 
+def may_get_gradient(parameter: torch.Tensor) -> bool:
+    """Return False if the graph of the running backward pass does not lead to `parameter`.
+
+    A tensor subclass is not examined, because finding its node takes a view of it.
+    """
+    if type(parameter) is not torch.nn.Parameter or not parameter.requires_grad:
+        return True
+    return bool(_torch._C._will_engine_execute_node(torch.autograd.graph.get_gradient_edge(parameter).node))
+
+
 def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the version counter of each tensor.
 
