@@ -49,6 +49,7 @@ from ftkit.runtime.process_changes import undo_later
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save, StateRegistry
+from ftkit.runtime.step.channel import BARRIER
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.stored_writer import StoredWriter
@@ -301,7 +302,7 @@ class Manager(DeprecatedManagerNames):
         if self._driver.closed:
             return
         if self._driver.joined:
-            self.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+            self.average_metrics(BARRIER, by_all_ranks=True)
         else:
             self._meet(is_barrier=True)
 

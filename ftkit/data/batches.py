@@ -373,7 +373,8 @@ class Batches(LoaderProxy):
         if self._note and self._ledger.num_votes and not (self.has_shares or self._epochs.lanes):
             is_shared = self._epochs.source.is_shared
             cost = "each rank reads all of it" if is_shared else "a dead replica's batches are lost"
-            logger.warning(self._note, self._name, cost)
+            # A script whose stream is shared trains rightly, and `Replay` warns if a join takes long.
+            logger.log(logging.INFO if is_shared else logging.WARNING, self._note, self._name, cost)
             self._note = ""
 
     # -- the replicated state --------------------------------------------------------------------------

@@ -11,6 +11,10 @@ logger = logging.getLogger(__name__)
 
 _REPORT_S = 0.05
 _LOG_S = 30.0
+_SLOW = (
+    "the loader %r has replayed %d of the %d batches that precede the job's position. ftkit.Lanes, or a "
+    "sampler with a length, avoids that (docs/data.md)"
+)
 
 
 class Replay:
@@ -32,4 +36,4 @@ class Replay:
         with self._manager.section("data"):  # The keeper counts the start of a section as progress.
             if now - self._logged >= _LOG_S:
                 self._logged = now
-                logger.info("the loader %r has replayed %d of %d batches", self._name, done, total)
+                logger.warning(_SLOW, self._name, done, total)

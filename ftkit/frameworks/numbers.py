@@ -75,7 +75,8 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
 
     Replicas that do not answer are left out. As after `Channel.totals`, a later death repeats the step.
     """
-    return try_exchange(manager, payload) or _alone(manager, [payload])
+    found = try_exchange(manager, payload)
+    return found or (_alone(manager, [payload]) if payload else [payload])  # An empty one is only a barrier.
 
 
 def try_exchange(manager: Manager, payload: bytes) -> list[bytes] | None:

@@ -395,7 +395,8 @@ class PreparedLoader(LoaderProxy):
         self._whole_length = 0
         """The number of all batches, if `len()` has returned it."""
         passes_of(prepared.manager).note_loop()
-        if not runtime.joined:
+        self._is_of_epoch = runtime.joined
+        if not self._is_of_epoch:
             loops.on_epoch.append(self._end_epoch)
             runtime.declare_position(name)
             prepared.unread.add(name, self._is_used, is_for_training=self._is_plain)
@@ -419,6 +420,8 @@ class PreparedLoader(LoaderProxy):
     def _note_commit(self) -> None:
         if self._is_open and not self._has_trained:
             self._has_trained = self._prepared.has_trained = True
+            if self._is_of_epoch:
+                self._prepared.unread.stop()
             if self._whole_length and self._whole_length != len(self._batches):
                 self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:

@@ -35,6 +35,10 @@ class UnreadLoaders(Feature):
         if is_for_training or not self._for_training:
             self._for_training.append(name)
 
+    def stop(self) -> None:
+        """Watch no loader any more, because the script trains on loaders that it prepares in each epoch."""
+        self._for_training = []
+
     def on_commit(self) -> None:
         """Check the loaders after the first steps, and again much later."""
         self._num_commits += 1

@@ -1,5 +1,6 @@
 """Real replicas train on each sample of a stream in lanes once, in every framework and layout."""
 
+import logging
 import subprocess
 import sys
 import threading
@@ -53,8 +54,9 @@ def test_a_stream_cannot_gain_or_lose_its_lanes_in_the_middle_of_an_epoch(tmp_pa
 
 
 def test_the_log_says_once_what_an_undeclared_stream_costs(caplog):
+    caplog.set_level(logging.INFO, "ftkit.data")
     Script(DataLoader(Undeclared(), 20)).run()
-    assert caplog.text.count("not divided into lanes") == 1
+    assert [one.levelname for one in caplog.records if "not divided into lanes" in one.message] == ["INFO"]
 
 
 @pytest.mark.slow

@@ -124,3 +124,19 @@ def test_replicas_share_each_new_loader_through_a_failed_step(replicas):
     assert first[0] == second[0]
     seen = sorted(x for _, stats in (first, second) for batch in stats["seen"] for x in batch)
     assert seen == sorted(x for size in (8, 16, 24) for x in SAMPLES[:size].flatten().tolist())
+
+
+@pytest.mark.parametrize("trains_on_new_ones", [True, False])
+def test_an_unread_first_loader_is_no_mistake_if_the_epochs_have_their_own(trains_on_new_ones, caplog):
+    """A script may prepare its first loader only for the length. One for validation does not replace it."""
+    original, net = DataLoader(SAMPLES, 4), nn.Linear(1, 1)
+    with ftkit.Manager(alone=True) as manager:
+        model, optimizer, _ = ftkit.prepare(manager, net, sgd(net), original)
+        for _ in manager.epochs(2):
+            for x in ftkit.prepare(manager, DataLoader(SAMPLES, 4)) if trains_on_new_ones else original:
+                optimizer.zero_grad()
+                model(x).mean().backward()
+                optimizer.step()
+            with torch.no_grad():
+                assert len([*ftkit.prepare(manager, DataLoader(SAMPLES, 12))]) == 2
+    assert ("without reading the prepared loader" in caplog.text) != trains_on_new_ones

@@ -57,7 +57,7 @@ def rehearse_and_join(c: Cluster, loop: str, num_ranks: int = 1) -> tuple[list[G
         assert is_undisturbed(theirs), theirs.stderr()
         assert len(mine.events("rehearsed")) == 1
         warnings = [line for line in mine.stderr().splitlines() if "WARNING of ftkit" in line]
-        assert not [line for line in warnings if "not divided into lanes" not in line]  # Any stream gets it.
+        assert not warnings
     if loop not in ("gan", "manual"):
         last = new[0].commits()[24]["step"]
         steps = [row for group in old + new for row in group.commits() if row["step"] <= last]

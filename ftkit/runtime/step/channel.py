@@ -18,6 +18,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+BARRIER = {"barrier": 1.0}
+"""The metrics whose average serves as a barrier."""
+
 _REMEMBERED = 1024
 """How many averages are kept for a replica that rehearses. A script may use new names in every step."""
 
@@ -130,7 +133,8 @@ class Channel:
             if not self._step.rank.role.may_decide:  # The script should act as its peers have.
                 return {name: self._step.averages.get(name, own) for name, own in metrics.items()}
             self._step.lacks_averages |= self._step.started
-            if not self._step.started:
+            # A barrier has no result. The peers are past it, as when a joiner repeats an epoch's head.
+            if not self._step.started and metrics != BARRIER:
                 logger.warning(
                     "could not average the metrics %s, because the other replicas are not averaging them "
                     "now; the result is this replica's own values",
