@@ -15,6 +15,7 @@ RUN pip install -c constraints.txt --extra-index-url "$TORCH_INDEX" \
 COPY pyproject.toml README.md LICENSE ./
 COPY ftkit ftkit
 COPY transport transport
+COPY examples examples
 COPY scripts scripts
 RUN pip install -c constraints.txt '.[dashboard,examples]'
 

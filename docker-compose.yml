@@ -112,7 +112,7 @@ x-trainer: &trainer
   # 2000 steps of at least 0.1 s leave a few minutes in which to inject faults.
   command:
     - python
-    - scripts/train_lm.py
+    - examples/train_lm.py
     - --steps=${STEPS:-2000}
     - --step-time=${STEP_TIME:-0.1}
     - --hash

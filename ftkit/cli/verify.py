@@ -1,6 +1,6 @@
 """Check from the logs of all trainers that nothing was lost.
 
-The command reads the JSON lines that `scripts/train_lm.py --log-jsonl DIR` writes (one file per rank). It
+The command reads the JSON lines that `examples/train_lm.py --log-jsonl DIR` writes (one file per rank). It
 checks that each version has exactly one state, that committed steps increase by one, that quorum ids only
 increase, that no replica committed in a superseded quorum, that each sample was used once per epoch, that no
 survivor exited with an error, and that no pause was too long. A check whose data (hashes, samples) is missing
@@ -22,7 +22,7 @@ from ftkit.lab.oracle.judge import as_text, judge
 EXAMPLES = """\
 examples:
   train with full logging, then check the logs:
-    ftkit launch --groups 3 -- scripts/train_lm.py --log-jsonl logs --log-samples --hash-every 1 --steps 500
+    ftkit launch --groups 3 -- examples/train_lm.py --log-jsonl logs --log-samples --hash-every 1 --steps 500
     ftkit verify logs
   fail if a pause exceeded 5 s or if any check was skipped:
     ftkit verify logs --max-pause 5 --strict

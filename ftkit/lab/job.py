@@ -48,7 +48,7 @@ def find_script() -> Path:
 
     The script is looked up in a clone of the repository first, and then among the installed data files.
     """
-    clone = Path(__file__).resolve().parents[2] / "scripts" / SCRIPT
+    clone = Path(__file__).resolve().parents[2] / "examples" / SCRIPT
     installed = Path(sysconfig.get_path("data")) / "share" / "ftkit" / SCRIPT
     for path in (clone, installed):
         if path.is_file():

@@ -1,6 +1,6 @@
 """Write, read and tail journals, which are the JSON Lines logs from which a run is verified.
 
-There is one journal file per rank, and one for injected faults. `scripts/train_lm.py` shows what a trainer
+There is one journal file per rank, and one for injected faults. `examples/train_lm.py` shows what a trainer
 logs. This module only parses the files, and ignores unknown fields and line types. A line that is incomplete
 because its writer was killed is marked as "torn", to distinguish it from a corrupt line.
 """

@@ -14,11 +14,14 @@ sys.path.append({root!r})
 from tests.support.alarms import mark
 mark()
 time.sleep(15 * int(os.environ["FTKIT_REPLICA_INDEX"]))
+sys.path.insert(0, os.path.dirname({script!r}))
+sys.argv += ["--steps", "20"] * {script!r}.endswith("train_lm.py")
 runpy.run_path({script!r}, run_name="__main__")
 """
 NEEDS = {"finetuning": "transformers", "forecasting": "pytorch_forecasting", "ignite": "ignite"}
-OTHERWISE_STARTED = {"ddp", "gossip", "peers", "ray_train"}
-EXAMPLES = sorted({path.stem for path in (ROOT / "examples").glob("*.py")} - OTHERWISE_STARTED)
+OTHERS = {"ddp", "gossip", "peers", "ray_train", "tiny_lm", "train_titan", "train_titan_recipe"}
+"""These have no manager, or need Ray or torchtitan."""
+EXAMPLES = sorted({path.stem for path in (ROOT / "examples").glob("*.py")} - OTHERS)
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 

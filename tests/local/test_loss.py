@@ -16,7 +16,7 @@ MEMBERS, BATCH, STEPS, SYNC_EVERY = 3, 8, 240, 10
 
 
 def tiny_lm() -> ModuleType:
-    path = Path(__file__).parents[2] / "scripts" / "tiny_lm.py"
+    path = Path(__file__).parents[2] / "examples" / "tiny_lm.py"
     spec = importlib.util.spec_from_file_location("tiny_lm", path)
     assert spec is not None
     assert spec.loader is not None

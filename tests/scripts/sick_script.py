@@ -25,7 +25,7 @@ def spoil(loss):
 
 
 def lm():
-    sys.path.insert(0, str(Path(__file__).parents[2] / "scripts"))
+    sys.path.insert(0, str(Path(__file__).parents[2] / "examples"))
     import train_lm
 
     forward, loaders = train_lm.LanguageModel.forward, []

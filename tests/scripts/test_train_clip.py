@@ -16,7 +16,7 @@ from tests.cli.conftest import Running, eventually
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "train_clip.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train_clip.py"
 WORDS = ("--epochs", "15", "--save", "weights.pt")
 LONG_S = 90.0
 

@@ -24,7 +24,7 @@ from tests.support.train_lm import SMALL, clean_environment, hashes
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "train_lm.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train_lm.py"
 LONG_S = 90.0
 
 

@@ -1,4 +1,4 @@
-"""The flags, the environment and the output of scripts/train_lm.py."""
+"""The flags, the environment and the output of examples/train_lm.py."""
 
 from __future__ import annotations
 

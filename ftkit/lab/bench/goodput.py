@@ -41,7 +41,7 @@ from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
 
 MODEL = {"width": 128, "layers": 2, "context": 64}
-"""The size of the language model in `scripts/tiny_lm.py`, which gives 470,000 parameters."""
+"""The size of the language model in `examples/tiny_lm.py`, which gives 470,000 parameters."""
 BATCH_SIZE = 4
 PERIOD_MS_PER_MIB = 900 / 512
 """How much longer a step is by default for each MiB of extra state. Two cores can keep this pace."""

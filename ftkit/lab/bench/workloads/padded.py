@@ -1,4 +1,4 @@
-"""The workload of `ftkit bench goodput`, which is the language model of `scripts/tiny_lm.py`.
+"""The workload of `ftkit bench goodput`, which is the language model of `examples/tiny_lm.py`.
 
 The computation is real, but a sleep pads each step to a fixed period. Each replica therefore behaves as if it
 had a device of its own. It does not become faster while another replica is dead, and it does not become

@@ -2,8 +2,8 @@
 """Run torchtitan's own trainer on its Llama recipe, as one replica group of a fault tolerant job.
 
     pip install torchtitan==0.4.0 torch==2.15.0
-    ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_titan_recipe.py
-    ftkit launch --groups 2 --nproc-per-group 4 -- scripts/train_titan_recipe.py --tensor-parallel 2
+    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_titan_recipe.py
+    ftkit launch --groups 2 --nproc-per-group 4 -- examples/train_titan_recipe.py --tensor-parallel 2
 
 The training loop, model, parallelism, loss, optimizer and schedule come from torchtitan. `Engine` and
 `Trainer` contain everything that ftkit adds. `recipe` and `Text` let the debug recipe run without a GPU or a

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Train a small byte-level language model in a plain PyTorch loop. Comments mark what ftkit adds.
 
-    python scripts/train_lm.py                                          one replica with an embedded etcd
-    ftkit launch --groups 3 -- scripts/train_lm.py                      three replica groups on this machine
-    ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_lm.py  two ranks per group (--shard: FSDP)
-    ftkit launch --groups 3 -- scripts/train_lm.py --sync-every 50      three groups that sync every 50 steps
-    FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a torchrun --nproc-per-node 2 scripts/train_lm.py
+    python examples/train_lm.py                                          one replica with an embedded etcd
+    ftkit launch --groups 3 -- examples/train_lm.py                      three replica groups on this machine
+    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_lm.py  two ranks per group (--shard: FSDP)
+    ftkit launch --groups 3 -- examples/train_lm.py --sync-every 50      three groups that sync every 50 steps
+    FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a torchrun --nproc-per-node 2 examples/train_lm.py
 
 You can kill one of several groups at any moment. The others repeat the step in flight and continue, and the
 group receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use

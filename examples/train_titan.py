@@ -2,8 +2,8 @@
 """Train torchtitan's Llama, parallelized by torchtitan, as one replica group of a fault tolerant job.
 
     pip install torchtitan==0.3.0 triton                                      for torch 2.13
-    ftkit launch --groups 2 --nproc-per-group 2 -- scripts/train_titan.py     debug size; runs on CPUs, too
-    ftkit launch --groups 2 --nproc-per-group 4 -- scripts/train_titan.py --tensor-parallel 2
+    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_titan.py     debug size; runs on CPUs, too
+    ftkit launch --groups 2 --nproc-per-group 4 -- examples/train_titan.py --tensor-parallel 2
 
 `titan_model` builds the model with torchtitan's sizes and parallelism, and the training loop is plain
 PyTorch. Comments mark what ftkit adds. For torchtitan 0.4 with its own trainer (torch 2.15), see
