@@ -13,7 +13,7 @@ import os, runpy, sys, time
 sys.path.append({root!r})
 from tests.support.alarms import mark
 mark()
-time.sleep(15 * int(os.environ["FTKIT_REPLICA_INDEX"]))
+time.sleep(12 * int(os.environ["FTKIT_REPLICA_INDEX"]))
 sys.path.insert(0, os.path.dirname({script!r}))
 sys.argv += ["--steps", "20"] * {script!r}.endswith("train_lm.py")
 runpy.run_path({script!r}, run_name="__main__")
@@ -38,7 +38,7 @@ def test_an_example_gets_no_warning(start, tmp_path, name):
     if importlib.util.find_spec(NEEDS.get(name, "torch")) is None:
         pytest.skip(f"{NEEDS[name]} is not installed")
     text = launch(start, tmp_path, ROOT / f"examples/{name}.py")
-    assert false_alarms(text, has_faults=False) == []
+    assert false_alarms(text, has_faults=False) == [], text
     assert "does not use ftkit" not in text
     assert "all 2 replica groups ended well" in text
 

@@ -26,6 +26,8 @@ ABOUT_FAULTS = re.compile(
     )
 )
 """The warnings that describe a fault or its cost."""
+_WAITS = re.compile(r"still waiting after \d+ s: \d+ of|setup has waited \d+ s for \d+ more replica")
+"""The reasons for a wait at the start, which is long if one replica imports more slowly than another."""
 
 
 def mark():
@@ -43,4 +45,5 @@ def mark():
 
 def false_alarms(output, *, has_faults):
     """Return the warnings in the output of a right script that should not be there."""
-    return [text for text in _WARNING.findall(output) if not (has_faults and ABOUT_FAULTS.search(text))]
+    found = [text for text in _WARNING.findall(output) if not _WAITS.search(text)]
+    return [text for text in found if not (has_faults and ABOUT_FAULTS.search(text))]
