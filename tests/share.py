@@ -13,7 +13,7 @@ import pytest
 
 from tests import sample, times
 
-SHARES = 8
+SHARES = 12
 SAMPLED = 2
 CHEAP_S = 0.5
 _ROW = "test_a_fixed_row_equals_plain_torch"

@@ -348,12 +348,19 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
     """Return the checkpoint entries that the hooks of the module, datamodule and callbacks would write.
 
     Hyperparameters that cannot be serialized are left out silently, because all replicas have the same ones.
+    A hook may also store some of them under a key of its own.
     """
     checkpoint = inside.dump_checkpoint(trainer)
     found = {name: progress.pack_scores(part) for name, part in checkpoint.items() if name not in _KNOWN}
-    found = {
-        name: part for name, part in found.items() if "hyper_parameters" not in name or can_be_sent(part)
-    }
+    arguments = checkpoint.get("hyper_parameters")
+    constant = {id(value) for value in arguments.values()} if isinstance(arguments, Mapping) else set()
+
+    def is_hyperparameter(name: str) -> bool:
+        part = checkpoint[name]
+        values = part.values() if isinstance(part, Mapping) and id(part) not in constant else [part]
+        return "hyper_parameters" in name or all(id(value) in constant for value in values)
+
+    found = {name: part for name, part in found.items() if not is_hyperparameter(name) or can_be_sent(part)}
     return _sendable(
         {name: part for name, part in found.items() if "hparams" not in name}, "the checkpoint entry"
     )

@@ -1,11 +1,12 @@
 """A right script gets no warning, although one of its replicas imports slowly."""
 
 import importlib.util
+import logging
 from pathlib import Path
 
 import pytest
 
-from tests.support.alarms import false_alarms
+from tests.support.alarms import false_alarms, mark
 
 ROOT = Path(__file__).parents[2]
 WRAPPER = """
@@ -23,30 +24,30 @@ OTHERS = {"ddp", "gossip", "peers", "ray_train", "tiny_lm", "train_titan", "trai
 """These have no manager, or need Ray or torchtitan."""
 EXAMPLES = sorted({path.stem for path in (ROOT / "examples").glob("*.py")} - OTHERS)
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 
-
-def launch(start, tmp_path, script):
-    (tmp_path / "train.py").write_text(WRAPPER.format(root=str(ROOT), script=str(script)))
-    job = start("launch", "--groups", 2, "--checkpoint-dir", "checkpoints", "--", "train.py")
-    assert job.wait(500) == 0, job.text
-    return job.text
-
-
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_an_example_gets_no_warning(start, tmp_path, name):
     if importlib.util.find_spec(NEEDS.get(name, "torch")) is None:
         pytest.skip(f"{NEEDS[name]} is not installed")
-    text = launch(start, tmp_path, ROOT / f"examples/{name}.py")
+    script = ROOT / f"examples/{name}.py"
+    (tmp_path / "train.py").write_text(WRAPPER.format(root=str(ROOT), script=str(script)))
+    job = start("launch", "--groups", 2, "--checkpoint-dir", "checkpoints", "--", "train.py")
+    code, text = job.wait(500), job.text
+    assert code == 0, text
     assert false_alarms(text, has_faults=False) == [], text
     assert "does not use ftkit" not in text
     assert "all 2 replica groups ended well" in text
 
 
-def test_a_warning_would_be_noticed(start, tmp_path):
-    right = (ROOT / "examples/ddp_ported.py").read_text()
-    wrong = right.replace("optimizer.step()", "optimizer.step(); torch.distributed.barrier()")
-    (tmp_path / "wrong.py").write_text(wrong)
-    assert "barrier" in " ".join(
-        false_alarms(launch(start, tmp_path, tmp_path / "wrong.py"), has_faults=True)
-    )
+def test_a_warning_is_noticed_and_only_a_fault_excuses_it(capfd, request):
+    create = logging.getLogRecordFactory()
+    request.addfinalizer(lambda: logging.setLogRecordFactory(create))
+    mark()
+    for name, text in (("ftkit.a", "planted"), ("ftkit.b", "b is dead: SIGKILL"), ("library", "other")):
+        logging.getLogger(name).warning(text)
+    output = capfd.readouterr().err + "12:00 keeper of a: WARNING: from a keeper"
+    assert false_alarms(output, has_faults=True) == ["planted", "from a keeper"]
+    assert "b is dead: SIGKILL" in false_alarms(output, has_faults=False)
