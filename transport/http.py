@@ -181,16 +181,20 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         if tensors:
             self._pool.reserve(_READY_THREADS)
 
-    def publish(self, version: str, state: object, *, snapshot: bool = False) -> None:
+    def publish(self, version: str, state: object, *, snapshot: bool = False, in_use: bool = False) -> None:
         """Make `state` available to peers under the name `version` until `withdraw` is called.
 
         By default the tensors are not copied, so do not modify them before `withdraw`. With `snapshot=True`,
         peers read a copy instead, and the tensors may be modified immediately. Later snapshots reuse the
         buffer of that copy.
+
+        Pass `in_use=True` if this process keeps computing on a GPU without changing the tensors. They are
+        then read on a CUDA stream of their own, so that the peers do not wait for that work.
         """
         self._check_open()
         self.withdraw()
-        self._put(encode(state, version=version, chunk_bytes=self._chunk_bytes), snapshot=snapshot)
+        encoded = encode(state, version=version, chunk_bytes=self._chunk_bytes)
+        self._put(encoded, snapshot=snapshot, in_use=in_use)
 
     def forward(self, version: str, state: object, *, snapshot: bool = False) -> None:
         """Publish the result of a fetch under a new name, and keep serving that fetch's other `joiners`."""
@@ -217,10 +221,11 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.withdraw()
         self._put(open_folder(path, version=version, chunk_bytes=self._chunk_bytes))
 
-    def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
+    def _put(self, encoded: Encoded, *, snapshot: bool = False, in_use: bool = False) -> None:
         for device in encoded.devices:
             wait_for_device(device)  # queued kernels may still write to the state
-        memory = Memory(encoded.views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
+        views = encoded.views_in_use if in_use and not encoded.on_cpu else encoded.views
+        memory = Memory(views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
         if snapshot:
             spare, self._spare = self._spare, None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
@@ -260,6 +265,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         progress: Callable[[Progress], None] | None = None,
         joiners: Sequence[str] = (),
         reuse: bool = False,
+        in_use: bool = False,
     ) -> object:
         """Download a state from `sources` directly into the tensors of `into`, and return the whole state.
 
@@ -269,8 +275,11 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         Several processes that download the same version at once can get parts of it from each other. To
         enable that, pass all of their addresses as `joiners`. The others may then read from the tensors of
         `into`, even after this call returns, until you call `withdraw`.
+
+        With `in_use=True`, GPU tensors are written on a CUDA stream of their own while other threads compute.
+        Wait for your own writes to `into` first. All copies have completed when the call returns.
         """
-        settings = self._settings(deadline_s, progress, reuse)
+        settings = replace(self._settings(deadline_s, progress, reuse), in_use=in_use)
         fetch = Fetch(
             sources, version, into, settings, joiners=joiners, own=self.address, serve=self._board.put
         )

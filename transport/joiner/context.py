@@ -109,6 +109,8 @@ class Settings:
     """An optional function that receives the progress on the calling thread."""
     reuse: bool = False
     """Whether to skip the tensors that the destination already holds."""
+    in_use: bool = False
+    """Whether training continues meanwhile. Copies to a GPU then do not wait for its kernels."""
     min_rate: float = 0.0
     """The rate in bytes per second below which a warning about a source is logged."""
     stream: Callable[[FetchContext], Generator[int, None, None]] | None = None

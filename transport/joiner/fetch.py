@@ -113,11 +113,12 @@ class Fetch:
 
     def run(self) -> object:
         """Fetch the state and return it."""
-        spare = DEVICE_SPARE if self._context.settings.to_device else 0
+        settings = self._context.settings
+        spare = DEVICE_SPARE if settings.to_device else 0
         try:
             self._contact()
             index = Index(self._into)  # A source may still be encoding its state.
-            destination = Destination(self._await_manifest(), self._into, spare, index)
+            destination = Destination(self._await_manifest(), self._into, spare, index, in_use=settings.in_use)
             self.receive(destination)
         finally:
             self.end()

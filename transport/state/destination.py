@@ -82,13 +82,19 @@ class Destination:
 
     @torch.no_grad()
     def __init__(
-        self, manifest: Manifest, into: object, device_spare: int = 0, own: Index | None = None
+        self,
+        manifest: Manifest,
+        into: object,
+        device_spare: int = 0,
+        own: Index | None = None,
+        *,
+        in_use: bool = False,
     ) -> None:
         """Check that the local state `into` matches the incoming state, and plan where to write the data.
 
         A GPU tensor needs a temporary buffer if its strides differ from the sender's. Such buffers are
         allocated on the GPU up to a total of `device_spare` bytes. Any further buffers are in host memory.
-        `own` is an index of `into`.
+        `own` is an index of `into`. `Ring` explains `in_use`.
         """
         self.manifest = manifest
         self._device_spare = device_spare
@@ -102,7 +108,7 @@ class Destination:
         _refuse_shared(manifest, self._targets)
         memories = (target.memory for target in self._targets if target.memory is not None)
         self._device = next((memory.device for memory in memories if not memory.is_cpu), None)
-        self._ring = Ring(min(manifest.chunk, manifest.size))
+        self._ring = Ring(min(manifest.chunk, manifest.size), in_use=in_use)
         members: list[list[int]] = [[] for _ in manifest.blocks]
         for index, entry in enumerate(manifest.tensors):
             members[entry.block].append(index)

@@ -32,7 +32,7 @@ from transport.state.manifest import (
     parse,
     slices,
 )
-from transport.state.staging import PIECE, on_device, read_together
+from transport.state.staging import PIECE, on_device, read_device, read_together
 from transport.state.tensors import memory_of, memory_view
 from transport.state.tree import flatten
 
@@ -99,6 +99,14 @@ class Encoded(DeprecatedEncodedNames):
             return
         for at in range(start, end, PIECE):
             yield from read_together(self.tensors(at, min(end, at + PIECE)))
+
+    def views_in_use(self, start: int, end: int) -> Iterator[memoryview]:
+        """Do what `views` does, without waiting for the kernels that training has queued."""
+        for memory in self.tensors(start, end):
+            if on_device(memory):
+                yield from read_device(memory, 0, len(memory), in_use=True)
+            else:
+                yield memory_view(memory)
 
     def tensors(self, start: int, end: int) -> list[torch.Tensor]:
         """Return bytes `start` to `end` of the encoded tensor data as flat uint8 tensors, without a copy."""
