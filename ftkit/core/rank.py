@@ -116,6 +116,11 @@ class Rank:
         self._salvaged_at = math.inf
         self.phase = Phase.OUT
         self.version = FRESH
+        self.lacks_moments = False
+        """Whether this rank has the state of `version`, except for optimizer tensors that are still arriving.
+
+        It may compute a gradient, but it must not vote for a step, serve its state or store it (I5).
+        """
         self.trains_since: int | None = None
         """The step at which this rank began its current unbroken run of steps.
 
@@ -326,6 +331,7 @@ class Rank:
         over = bool(self.error) or broken_off or (not in_step and self.leaves_now(now))
         if in_step:
             lost = not can_salvage or self.error_is_own or self.left_out or bool(self.leaving)
+            lost = lost or self.lacks_moments  # The next quorum must heal this rank first.
         else:
             lost = not self.resumes or (self.quorum is None and bool(self.leaving))
         opinion, clashed_on, num_clashes = self.dispute.group_status()
@@ -409,6 +415,8 @@ class Rank:
         if self.phase is not Phase.MEETING:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
+        if self.lacks_moments:  # The stream ends with its quorum (I5).
+            self.version, self.lacks_moments = BROKEN, False
         if self.quorum.finished_at is not None:
             self._count_discarded_step()
         elif not self.rests:
@@ -676,12 +684,18 @@ class Rank:
         """
         self.version = BROKEN
 
-    def end_heal(self) -> None:
-        """Record that the complete state has been received and verified."""
+    def end_heal(self, *, lacks_moments: bool = False) -> None:
+        """Record that the state has been received and verified, perhaps except for a stream of moments."""
         assert self.plan is not None, "a heal follows a plan"
+        self.lacks_moments = lacks_moments
         self.version = self.plan.version
         self._reach(self.version.step)
         self.drift.healed(self.plan, self.replica_id)
+
+    def end_stream(self, quorum_id: int) -> None:
+        """Record that the moments from the heal in this quorum have been received and verified."""
+        if self.quorum is not None and self.quorum.id == quorum_id:
+            self.lacks_moments = False
 
     def adopt(self, version: Version) -> None:
         """Record a state that was loaded outside any quorum: an early copy, or the script's checkpoint."""
@@ -706,7 +720,7 @@ class Rank:
     @property
     def held(self) -> Version:
         """The version that this rank may claim to hold. A rehearsal may have changed its state."""
-        return self.version if self.role.may_serve else BROKEN
+        return self.version if self.role.may_serve and not self.lacks_moments else BROKEN
 
     # -- a step --------------------------------------------------------------------------------------
 
@@ -762,7 +776,7 @@ class Rank:
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
         self._next = ready if self.loop.is_at_top and not self._cannot_serve else None
-        whole = ok and not self.error and self.version >= FRESH  # I5
+        whole = ok and not self.error and self.version >= FRESH and not self.lacks_moments  # I5
         whole = whole and self.quorum.finished_at is None  # I11
         leaves = self.leaving and self.loop.is_at_top
         following = self._next.id if self._next is not None else ALL_LEAVE if leaves else self.quorum.id

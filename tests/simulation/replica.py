@@ -38,7 +38,7 @@ class Job:
         self.replicas: dict[str, Replica] = {}
         self.islands: dict[str, int] = {}
         self.luck = Luck()
-        self.kill_sources = 0
+        self.kill_sources = self.num_streams = 0
         self.has_hangs = self.has_probes = False
         self.refusing: set[str] = set()
         """The incarnations whose ports refuse connections, whether or not their processes are alive."""

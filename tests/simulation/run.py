@@ -20,6 +20,7 @@ from tests.simulation.checks import Checks
 from tests.simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from tests.simulation.replica import Job, Replica
 from tests.simulation.saving import Directory, SavingProcess
+from tests.simulation.streams import SavingStreamingProcess, StreamingProcess
 from tests.simulation.tails import DeferringProcess, LongTailProcess
 from tests.simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
 from tests.simulation.world import Violation, World, tell
@@ -70,6 +71,8 @@ class Schedule:
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     saves: bool = False
     """Whether the job has a `checkpoint_dir`."""
+    streams: bool = False
+    """Whether joiners receive the optimizer's moments during their first step; see `streams.py`."""
     ailment: str = ""
     """What is wrong with a member or with some batches; see `wrong.py`."""
     expect: str = ""
@@ -134,6 +137,8 @@ def run(
         job.directory.fails_at_end = schedule.expect == "no final checkpoint"
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
         job.checks.forgiving |= any(f.what == "resume in an emptied etcd" for f in schedule.faults)
+    if schedule.streams:
+        job.process_class = SavingStreamingProcess if schedule.saves else StreamingProcess
     job.has_hangs = any(f.what in HANGS for f in schedule.faults)
     job.final_save_fails = schedule.expect == "failed save"
     job.has_probes = any(f.what in REFUSALS for f in schedule.faults)
