@@ -53,12 +53,15 @@ class Conditions(NamedTuple):
     """Whether a replica was lately killed as hung. It may only have had a slow first step."""
     compare_s: float = 0.0
     """The time in which a heal computes the checksums of the frozen weights that are in place."""
+    streamed_s: float = 0.0
+    """The part of `trained_s` for the optimizer's moments, if they can arrive while the members compute."""
 
 
 def loss_s(stages: Stages, found: Conditions) -> float:
     """Estimate the seconds by which a join with these stages sets the whole job back."""
     stretch = max(1.0, found.step_s / found.work_s) if found.work_s else 1.0
     pause_s = found.compare_s + (found.trained_s if stages.copy_ahead else found.transfer_s)
+    pause_s -= min(found.streamed_s, found.work_s)
     absent_s = 0.0
     if stages.copy_ahead and not found.is_spare:  # The copy begins at the next step boundary.
         absent_s += found.step_s / 2 + found.transfer_s * stretch

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -62,17 +62,33 @@ def without_new_groups(state: StateRegistry, *, only_known: bool = False) -> Ite
 
 @contextmanager
 def undone(state: StateRegistry) -> Iterator[None]:
-    """Restore the script's objects after the block."""
-    parts = state.script_parts()
+    """Restore the script's objects after the block.
+
+    Moments that are still arriving are copied only if the script reaches for them, which waits for them.
+    """
+    save: Callable[[], object] = state.script_parts
+    load: Callable[[Any], None] = state.load_parts
+    with ExitStack() as stack:
+        if (moments := state.objects.moments) is not None:
+            save, load = (state.objects.without(moments)(function) for function in (save, load))
+            moments.on_reveal = lambda: stack.enter_context(_undone(lambda: moments.tensors, None))
+            stack.callback(setattr, moments, "on_reveal", lambda: None)
+        stack.enter_context(_undone(save, load))
+        yield
+
+
+@contextmanager
+def _undone(save: Callable[[], object], load: Callable[[Any], None] | None) -> Iterator[None]:
+    parts = save()
     tensors = [*plain_tensors(tensors_in(parts))]
     sizes = sorted(tensor.nbytes for tensor in tensors)
     totals = zip(sizes, accumulate(sizes), strict=True)
     limit = next((size for size, total in totals if total > MOST_BYTES), math.inf)
     large = [tensor for tensor in tensors if tensor.nbytes >= limit]
-    before = Savepoint(on_host=True).add(parts, state.load_parts, below=limit)
+    before = Savepoint(on_host=True).add(parts, load, below=limit)
     sketches = [*map(sketch, large)]
     yield
-    if not before.equals(state.script_parts()):
+    if not before.equals(save()):
         before.restore()
     if not all(map(torch.equal, map(sketch, large), sketches)):
         logger.warning(_TOO_LARGE)

@@ -76,6 +76,7 @@ from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
+from ftkit.runtime.joining.stream import MomentStream
 from ftkit.runtime.notice import Notice
 from ftkit.runtime.process_changes import in_this_process, undo_later
 from ftkit.runtime.quorum.connections import Connections
@@ -276,6 +277,10 @@ class Engine:
         features.add(streams, UpdateDraws(self.state, step))
         if (live := self._healer.live) is not None:
             features.add(CopySource(live, self.state, step.quorums, lambda: self.script.num_loops_left))
+            stream = MomentStream(live.transport, self.state, step)
+            features.add(stream, after=self.rehearsal)  # It ends a stream before others use the state.
+            self.copy_ahead.streamed_bytes = stream.nbytes
+            self.opened.callback(stream.end)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = streams
             saver = ValidationSave(

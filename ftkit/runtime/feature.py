@@ -135,6 +135,11 @@ class Feature:
         """Return a context in which this rank requests a quorum and waits for it."""
         return nullcontext()
 
+    @property
+    def is_about_to_save(self) -> bool:
+        """Whether `before_step` will read the whole state, so that the heal before it must be complete."""
+        return False
+
     def greeting(self) -> Sequence[int]:
         """Return integers that the members all-reduce with MAX when they have connected."""
         return ()

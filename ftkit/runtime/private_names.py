@@ -63,7 +63,11 @@ NAMES = {
         ".nn.parallel:DistributedDataParallel": "_active_ddp_module _ddp_params_and_buffers_to_ignore",
         ".nn.parallel.distributed:": "_find_tensors",
         ".nn.utils.prune:BasePruningMethod": "_tensor_name",
-        ".optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
+        ".optim:Optimizer": (
+            "_optimizer_load_state_dict_post_hooks _optimizer_load_state_dict_pre_hooks "
+            "_optimizer_state_dict_post_hooks _optimizer_state_dict_pre_hooks _optimizer_step_post_hooks "
+            "_optimizer_step_pre_hooks"
+        ),
         ".optim:Adam": "_step_supports_amp_scaling",
         ".optim.lr_scheduler:": "_wrapped_by_lr_sched",
         ".optim.optimizer:": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",

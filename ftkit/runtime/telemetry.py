@@ -31,6 +31,7 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `rehearsed`: this replica has spent `seconds` on one step of its own before joining.
     * `healing` and `healed`: a state transfer to this replica has started or finished. Like `copied_ahead`,
       `healed` has the received `bytes`, and the `bytes_kept` that were already present.
+    * `streamed`: the optimizer's large tensors, `bytes` in all, have followed the heal during a step.
     * `salvaged`: the surviving replicas redo the step's all-reduce.
     * `commit`: the first step of a quorum was committed.
     * `failed_step`: a step was not committed.

@@ -118,7 +118,8 @@ class Fetch:
         try:
             self._contact()
             index = Index(self._into)  # A source may still be encoding its state.
-            destination = Destination(self._await_manifest(), self._into, spare, index, in_use=settings.in_use)
+            manifest = self._await_manifest()
+            destination = Destination(manifest, self._into, spare, index, in_use=settings.in_use)
             self.receive(destination)
         finally:
             self.end()

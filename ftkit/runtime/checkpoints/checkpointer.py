@@ -183,6 +183,11 @@ class Checkpointer(Feature):
             version == BROKEN or version not in (self._saver.saved, self._tried)
         )
 
+    @property
+    def is_about_to_save(self) -> bool:
+        """Whether a periodic checkpoint is due."""
+        return self.schedule.due
+
     def is_owed(self) -> bool:
         """Whether `prepare` must look for a checkpoint or save one before the next step."""
         return self._looks or self._saves

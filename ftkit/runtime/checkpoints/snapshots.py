@@ -119,6 +119,11 @@ class Snapshots(Feature):
         """Let the copy of the tensors end, because a heal may follow."""
         self._staged.wait()
 
+    @property
+    def is_about_to_save(self) -> bool:
+        """Whether a snapshot is due."""
+        return self._cycle.stage is Stage.DUE
+
     def before_step(self) -> None:
         """Begin a snapshot that is due, unless a stored checkpoint begins in this step."""
         rank = self._quorums.rank

@@ -15,6 +15,7 @@ Sharded tensor subclasses, such as quantized weights, have two limits:
 from __future__ import annotations
 
 import logging
+from itertools import filterfalse
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -24,6 +25,7 @@ from ftkit.core.role import Role
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.garbage import rare_collections
+from ftkit.runtime.state.moments import is_hidden
 from ftkit.runtime.state.registry import Save, StateRegistry
 from ftkit.runtime.state.tree import tensors_in
 from transport import UnsupportedState
@@ -54,7 +56,8 @@ class RestoreCheck(Feature):
 
     def _unusual_state(self) -> list[torch.Tensor]:
         """Return the optimizers' tensors that may be subclasses. A trial step creates the sharded ones."""
-        entries = (entry for optimizer in self._state.optimizers() for entry in optimizer.state.values())
+        optimizers = filterfalse(is_hidden, self._state.optimizers())  # torch's own have no such tensors.
+        entries = (entry for optimizer in optimizers for entry in optimizer.state.values())
         unusual = [e for e in entries if type(e) is not dict or {*map(type, e.values())} != {torch.Tensor}]
         return [tensor for tensor in tensors_in(unusual) if not isinstance(tensor, DTensor)]
 

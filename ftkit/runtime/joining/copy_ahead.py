@@ -90,6 +90,8 @@ class CopyAhead(Feature):
         self._failures = 0
         self._trained: set[int] = set()
         """The addresses of the trained parameters and of their optimizer state."""
+        self.streamed_bytes: Callable[[], int] = int
+        """Returns how much of the state this rank can receive during its first step; see `stream.py`."""
         self.stages = Stages()
         """The stages that all ranks of this replica have chosen for its join."""
         self.result: Copy | None = None
@@ -200,14 +202,15 @@ class CopyAhead(Feature):
         # The host counts much of a GPU's computation as waiting.
         work_s = pace.work_s if self._state.gpu() is None else pace.step_s
         transfers = (missing_bytes * s_per_byte, trained_bytes * s_per_byte)
-        times = (pace.step_s, work_s, pace.warm_up_s, *transfers, checksum_s(frozen))
+        streamed_s = self.streamed_bytes() * s_per_byte
+        times = (pace.step_s, work_s, pace.warm_up_s, *transfers, checksum_s(frozen), streamed_s)
         has_hung = self._mailbox.sources is not None and self._mailbox.sources.follows_hang
         any_failed, num_members, compiles, follows_hang, *micros = self._agree(
             [failed, pace.num_members, pace.compiles, has_hung, *(int(s * 1e6) for s in times)]
         )
         if any_failed:
             return None
-        step_s, work_s, warm_up_s, transfer_s, trained_s, compare_s = (number / 1e6 for number in micros)
+        step_s, work_s, warm_up_s, transfer_s, trained_s, compare_s, streamed_s = (n / 1e6 for n in micros)
         return Conditions(
             *(num_members, step_s, work_s, warm_up_s, transfer_s, trained_s),
             is_spare=0 < self._settings.max_replicas <= num_members,
@@ -215,6 +218,7 @@ class CopyAhead(Feature):
             compiles=bool(compiles),
             follows_hang=bool(follows_hang),
             compare_s=compare_s,
+            streamed_s=streamed_s,
         )
 
     def _choose_stages(self, found: Conditions | None, may_rehearse: bool) -> Stages:

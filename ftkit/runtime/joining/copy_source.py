@@ -101,7 +101,12 @@ class CopySource(Feature):
     def may_serve(self) -> bool:
         """Return whether this replica trains with a complete state (invariant I5)."""
         rank = self._rank
-        return rank.quorum is not None and rank.version >= FRESH
+        return rank.quorum is not None and rank.held >= FRESH
+
+    @property
+    def is_about_to_save(self) -> bool:
+        """Whether a joiner waits for an outline of the next step boundary."""
+        return self._is_asked or self._is_due
 
     def _step_s(self) -> float:
         """Return the median duration of the latest steps, or 0 if it is unknown."""

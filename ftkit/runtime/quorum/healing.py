@@ -5,7 +5,8 @@ serve their live tensors. A member that is behind receives the state in place. I
 data to other members that are behind. The tensors do not change until all members have finished.
 
 `ftkit.core.heal_plan` decides who serves and who fetches, and `ftkit.core.heal_routes` pairs them. The
-transport moves the bytes. This module decides when all members may continue.
+transport moves the bytes. This module decides when all members may continue. The optimizer's large tensors
+may follow during the next step (`joining/stream.py`).
 """
 
 from __future__ import annotations
@@ -375,7 +376,7 @@ class Healer:
         except Exception as error:
             return None, error
         self._received = received if isinstance(self._transport, HTTPTransport) else None
-        rank.end_heal()
+        rank.end_heal(lacks_moments=self._state.objects.moments is not None)
         self.on_healed()
         return report.last, None
 

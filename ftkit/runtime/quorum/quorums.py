@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 
 from ftkit.config import Settings
@@ -167,6 +167,8 @@ class Quorums:
         """Whether an operator or a signal has told this rank to leave."""
         self.on_left: Callable[[], None] = lambda: None
         """Runs when this rank has left on request. It may raise an exception in place of `Left`."""
+        self.around_heal: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Returns the context of each heal, which may leave a part of the state for a later transfer."""
         self._has_discarded = False
         mailbox.on_offer = self._offered
         healer.show_progress = self.progress.transfer
@@ -596,7 +598,8 @@ class Quorums:
             self.record("healing", sources=list(plan.sources))
         with self.waiting():
             try:
-                healed = self.healer.heal(plan, self.offers[quorum.id].records, rank, self.features)
+                with self.around_heal():
+                    healed = self.healer.heal(plan, self.offers[quorum.id].records, rank, self.features)
             except JobMismatch as error:
                 self.give_up(JobMismatch, first_line(error))
                 raise
@@ -606,7 +609,7 @@ class Quorums:
             if healed is not None:
                 kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
                 num = healed.bytes_done - kept
-                self.progress.healed(num, rank.version)
+                self.progress.healed(num, rank.held)
                 over_group = healed.bytes_over_group
                 own = self.offers[quorum.id].records[self.settings.replica_id].transports
                 shared = sum(source.bytes_received for source in healed.sources if source.address in own)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 import torch
@@ -11,6 +13,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
 from ftkit.runtime.state.layers import loading_all_entries
+from ftkit.runtime.state.moments import Moments
 from ftkit.runtime.state.optimizer_state import is_zero, load_optimizer_state, members_of, save_zero
 from ftkit.runtime.state.structure.specs import join
 from ftkit.runtime.state.torch_inside import buffers_of, has_custom_loading, non_persistent_of, parameters_of
@@ -145,6 +148,13 @@ def _schedulers_in(item: object) -> dict[str, ReduceLROnPlateau]:
     return {name: value for name, value in attributes.items() if isinstance(value, ReduceLROnPlateau)}
 
 
+def _load(item: Stateful, saved: Any) -> None:
+    if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
+        load_optimizer_state(item, saved, adopts=True)
+    else:
+        load_object(item, saved)
+
+
 class StateObjects:
     """The objects that a script passes as `Manager(state=...)`, such as its model and optimizer.
 
@@ -158,6 +168,18 @@ class StateObjects:
 
         Each rank saves and loads these by itself, and ftkit neither compares nor restructures them.
         """
+        self.moments: Moments | None = None
+        """The optimizers' large tensors, while this rank sends or receives them during a step."""
+        self._left_out: Moments | None = None
+
+    @contextmanager
+    def without(self, moments: Moments) -> Iterator[None]:
+        """Save and load placeholders instead of these tensors in the block, and do not wait for them."""
+        self._left_out, moments.is_left_out = moments, True
+        try:
+            yield
+        finally:
+            self._left_out, moments.is_left_out = None, False
 
     def add(self, objects: Mapping[str, Stateful]) -> None:
         """Add objects under names that are not in use yet."""
@@ -167,7 +189,8 @@ class StateObjects:
 
     def save(self) -> dict[str, Any]:
         """Return the state of each object under its name."""
-        return {name: save_object(item) for name, item in self.by_name.items()}
+        save = save_object if self._left_out is None else partial(self._left_out.save, save_object)
+        return {name: save(item) for name, item in self.by_name.items()}
 
     def load(self, state: Any) -> None:
         """Load the state of each object, in the order in which the objects were added."""
@@ -176,12 +199,9 @@ class StateObjects:
                 f"the received state has the objects {sorted(state)}, but this replica has "
                 f"{sorted(self.by_name)}; all replicas must register the same names in `state`"
             )
+        load = _load if self._left_out is None else partial(self._left_out.load, _load)
         for name, item in self.by_name.items():
-            saved = state[name]
-            if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
-                load_optimizer_state(item, saved, adopts=True)
-            else:
-                load_object(item, saved)
+            load(item, state[name])
 
     def _common(self) -> dict[str, Stateful]:
         return {name: item for name, item in self.by_name.items() if name not in self.own}

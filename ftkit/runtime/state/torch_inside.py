@@ -27,6 +27,21 @@ def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
+def has_state_dict_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a hook runs when an optimizer of torch is saved or loaded."""
+    return bool(
+        optimizer._optimizer_state_dict_pre_hooks
+        or optimizer._optimizer_state_dict_post_hooks
+        or optimizer._optimizer_load_state_dict_pre_hooks
+        or optimizer._optimizer_load_state_dict_post_hooks
+    )
+
+
+def num_storage_users(tensor: torch.Tensor) -> int:
+    """Return a count that grows with each view of a tensor's memory."""
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
+
+
 def norms(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """Yield the norms of the tensors that have one, in at least float32. A GPU needs few kernels for that."""
     alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from ftkit.config import Settings
-from ftkit.core.join_plan import Stages, loss_s
+from ftkit.core.join_plan import Conditions, Stages, loss_s
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import MIN_PROBE, PROBE, CopySource
 from ftkit.runtime.state.registry import StateRegistry
@@ -40,7 +40,7 @@ def test_only_the_frozen_weights_that_differ_count_as_a_transfer(seeds, num_miss
     live = SimpleNamespace(transport=SimpleNamespace(ask=ask), nbytes=TRAINED + 2 * FROZEN)
     quorums = SimpleNamespace(
         settings=Settings.resolve({}),
-        rank=SimpleNamespace(quorum=object(), version=(1, 1)),
+        rank=SimpleNamespace(quorum=object(), held=(1, 1)),
         members=lambda: ("a",),
         timer=SimpleNamespace(has_compiled=False),
         healer=SimpleNamespace(downloads=True),
@@ -55,3 +55,9 @@ def test_only_the_frozen_weights_that_differ_count_as_a_transfer(seeds, num_miss
     assert len(answers[f"{PROBE}{missing}"]) == max(MIN_PROBE, missing // 32)
     assert (found.transfer_s > found.trained_s) == bool(num_missing)
     assert loss_s(Stages(), found) > found.transfer_s, "the checksums take time too"
+
+
+@pytest.mark.parametrize(("work_s", "pause_s"), [(0.0, 9.0), (2.0, 7.0), (60.0, 3.0)])
+def test_the_members_passes_hide_the_transfer_of_the_moments_and_nothing_else(work_s, pause_s):
+    found = Conditions(3, step_s=work_s, work_s=work_s, warm_up_s=0, transfer_s=9, trained_s=9, streamed_s=6)
+    assert loss_s(Stages(), found) == pause_s
