@@ -60,7 +60,8 @@ def find_difference(admitted: Iterable[Names], offered: Iterable[Names]) -> Diff
         for own in admitted
         for names in theirs
     ]
-    return next(iter(min(found, key=len)), Difference.TOKEN)
+    fewest = min(found, key=len)
+    return fewest[0] if fewest else Difference.TOKEN
 
 
 def explain(difference: Difference) -> str:
