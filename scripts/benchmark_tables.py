@@ -50,6 +50,16 @@ def _one_group(results: Any) -> Any:
     return {**row, "total_s": lost_s + results["kill_every_s"] * row["saving_percent"] / 100}
 
 
+def _of_trace(system: str) -> Callable[[Any], Any]:
+    """Return a function that picks a system's times, less the floor, which no system can avoid."""
+
+    def pick(results: Any) -> Any:
+        row, floor_s = _where("rows", "system", system)(results), results["floor_spread_s"][0]
+        return {**row, "lost_s": row["lost_s"] - floor_s, "total_s": row["total_s"] - floor_s}
+
+    return pick
+
+
 def _ranged(name: str, digits: int = 2) -> str:
     """Return the format string for a result that holds a median, a minimum and a maximum."""
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
@@ -58,6 +68,22 @@ def _ranged(name: str, digits: int = 2) -> str:
 _GOODPUT = "ftkit bench goodput --return-after 0"
 
 TABLES = {
+    "trace": Table(
+        "ftkit bench goodput --trace build/piece.csv --systems ftkit,torchft --failure kill --trials 1 "
+        "--undisturbed 2",
+        "System",
+        {
+            "Loss, s": "{lost_s:,.0f}",
+            "Usual step with 32 nodes, ms": "{step_ms:,}",
+            "Overhead, s": "{overhead_s:,.0f}",
+            "Total, s": "{total_s:,.0f}",
+        },
+        {
+            f"{case}/{system}": Row(system, flags, _of_trace(system))
+            for case, flags in (("kills", ""), ("link", "--state-mib 4 --transfer-ms 1000"))
+            for system in ("ftkit", "torchft")
+        },
+    ),
     "group": Table(
         f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
         "System",

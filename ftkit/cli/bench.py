@@ -80,7 +80,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         return_after=(1.0, "seconds until a killed group may be restarted"),
         undisturbed=(10.0, "seconds for which each system's rate without faults is measured"),
         state_mib=(0, "MiB of trained state to add to the small model"),
-        transfer_ms=(0, "with --trace, the ms that a slow link adds to each transfer of the state"),
+        transfer_ms=(
+            0,
+            "with --trace, the ms that a slow link needs for the state; with --state-mib, the link limits "
+            "real bytes, and otherwise it is a sleep",
+        ),
         seed=(0, "seed for the kill times and the victims"),
     )
     goodput.add_argument(

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import json
 import random
+import socket
 import subprocess
 import sys
+import time
+from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+import torch
 
 from ftkit.errors import ConfigError
-from ftkit.lab.bench.comparison import losses, ranking, trace, trace_systems
+from ftkit.lab.bench.comparison import losses, ranking, slow_link, trace, trace_systems
 from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.losses import Life, Recording, Span
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.trace import Node, Period
 from ftkit.lab.bench.workloads.counted import marks, used_slots
 from ftkit.lab.bench.workloads.padded import order
+from transport import HTTPTransport
 
 FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
 
@@ -136,6 +141,35 @@ def causes(*arguments, **options):
 def test_a_step_that_is_shorter_with_fewer_nodes_is_no_gain():
     commits = steps(-2, 0, 6, 4, step_s=2.0) + steps(11, 6, 9, 3)
     assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 1}
+
+
+@pytest.mark.parametrize(("step_s", "overhead_s"), [(1.0, 0), (1.25, 800)])
+def test_the_total_shows_slow_usual_steps_that_the_loss_excludes(step_s, overhead_s):
+    """A system could otherwise move its cost into every step. The skipped quiet time counts too."""
+    row, _ = evaluate(steps(-1 - step_s, 0, 21, 4, step_s), Life(began_at=-9))
+    assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (0, overhead_s, overhead_s)
+
+
+def test_lost_time_is_not_counted_again_as_overhead():
+    row, _ = evaluate([*steps(-8, 0, 9, 4, 2.0), *steps(110, 9, 9, 4, 2.0)], Life(began_at=-9))
+    assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (400, 1800, 2200)
+
+
+def test_a_slow_link_limits_the_real_bytes_of_all_sources_together(monkeypatch):
+    """A limit per connection would flatter a joiner that has several sources."""
+    for name in ("recv_into", "recvmsg_into"):
+        monkeypatch.setattr(socket.socket, name, getattr(socket.socket, name))
+    state = {f"{number}": torch.rand(1 << 16) for number in range(16)}
+    into = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
+    transport = partial(HTTPTransport, token="t" * 32, same_host=False, chunk_bytes=1 << 19)
+    with transport() as first, transport() as second, transport() as joiner:
+        for source in (first, second):
+            source.publish("state", state)
+        slow_link.limit((4 << 20) / 0.3, lambda _: None)
+        began_at = time.monotonic()
+        received = joiner.fetch([first.address, second.address], "state", into, deadline_s=60)
+        assert time.monotonic() - began_at > 0.3 - slow_link.BURST_S
+    torch.testing.assert_close(received, state)
 
 
 def test_a_slow_second_step_is_part_of_the_loss_and_not_the_usual_step():

@@ -4,6 +4,9 @@ A node loses all the time in which it exists, except one usual step for each las
 gradient. The usual step depends on the number of nodes, so it is measured for each number, from the calm
 steps. A step is calm if it and its two predecessors have used the same nodes, and no other node exists. Calm
 steps lose nothing unless they stall, like the quiet time that the replay skips.
+
+The overhead is the part of the usual steps that is not the workload's sleep. It covers the whole trace, also
+the skipped time. The total is the loss and the overhead together.
 """
 
 from __future__ import annotations
@@ -66,6 +69,8 @@ class Recording:
     lives: dict[int, Life] = field(default_factory=dict)
     commits: list[Commit] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
+    sleep_s: float = 1.0
+    """How long the workload sleeps in each step."""
     notice_s: float = 0.0
     """How long the replayed notices were."""
     num_exits: int = 0
@@ -100,10 +105,17 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
         for period, own in zip(periods, lost, strict=True)
     ]
     total = _rounded({cause: sum(own[cause] for own in lost) for cause in CAUSES})
+    overhead_s = sum(
+        (available_s([period]) - sum(own.values()))
+        * (1 - recording.sleep_s / _usual_s(usual_s, len(period.nodes)))
+        for period, own in zip(periods, lost, strict=True)
+    )
     samples = [sample for step in steps for sample in step.samples]
     row = {
         "step_ms": round(1e3 * usual_s[max(usual_s)]),
         **total,
+        "overhead_s": round(overhead_s, 2),
+        "total_s": round(total["lost_s"] + overhead_s, 2),
         "share_percent": round(100 - 100 * total["lost_s"] / available_s(periods), 3),
         "exits": recording.num_exits,
         "samples": len(samples),
@@ -129,6 +141,11 @@ def _usual_steps_s(recording: Recording) -> dict[int, float]:
     return {size: statistics.median(calm[size]) for size in sorted(calm)}
 
 
+def _usual_s(usual_steps_s: dict[int, float], num_nodes: int) -> float:
+    """Return the usual step of any number of nodes, from those of the nearest measured numbers."""
+    return float(np.interp(num_nodes, [*usual_steps_s], [*usual_steps_s.values()]))
+
+
 def _lost_in_steps(
     recording: Recording, steps: Sequence[Commit], usual_steps_s: dict[int, float]
 ) -> Iterator[tuple[float, str, float]]:
@@ -142,7 +159,7 @@ def _lost_in_steps(
     calm = recording.calm_steps(steps)
     for before, step in itertools.pairwise(steps):
         since, until = before.monotonic, step.monotonic
-        usual_s = float(np.interp(len(step.nodes), [*usual_steps_s], [*usual_steps_s.values()]))
+        usual_s = _usual_s(usual_steps_s, len(step.nodes))
         if until <= first or calm.get(step, math.inf) < STALL * usual_s:
             continue
         nearby = [span for span in spans if span.began_at < until and span.ended_at > since]

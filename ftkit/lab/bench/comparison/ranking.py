@@ -13,7 +13,7 @@ def combine(runs: Sequence[Row]) -> Row:
     if failed := [run for run in runs if "error" in run]:
         return failed[0]
     row = {**sorted(runs, key=lambda run: run["lost_s"])[len(runs) // 2]}
-    for figure in (name for name in ("lost", "lost_with_notices") if f"{name}_s" in row):
+    for figure in (name for name in ("lost", "lost_with_notices", "overhead", "total") if f"{name}_s" in row):
         row[f"{figure}_spread_s"] = spread([run[f"{figure}_s"] for run in runs])
         row[f"{figure}_s"] = row[f"{figure}_spread_s"][0]
     return row | most_wrong(runs)

@@ -43,7 +43,7 @@ class Replay:
         self._system = system
         self._workload = workload
         self._failure = failure
-        self._recording = Recording(notice_s=system.notice_s)
+        self._recording = Recording(sleep_s=workload["period_ms"] / 1e3, notice_s=system.notice_s)
         self._pids: dict[Node, int] = {}
         self._silent: list[int] = []
         self._bytes_read = 0

@@ -1,7 +1,8 @@
 """One node of a trace, which logs when it sets up, receives the state and sees a failure.
 
 With the flag `transfer_ms`, a node sleeps whenever it receives the state, as if its link were slow. It does
-so where its system would wait for the network.
+so where its system would wait for the network. If `state_mib` gives the state a size, ftkit and torchft
+instead receive its real bytes at the rate at which the whole state takes that time.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import signal
 import socket
 import time
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from ftkit.groups.torch_inside import TCPStore
-from ftkit.lab.bench.comparison import forked_keeper
+from ftkit.lab.bench.comparison import forked_keeper, slow_link
 from ftkit.lab.bench.trainers.base import read_flags
 from ftkit.lab.bench.trainers.with_ftkit import WithFtkit
 from ftkit.lab.bench.trainers.with_torchft import WithTorchft
@@ -30,7 +32,7 @@ class Ftkit(WithFtkit):
         self._began_at = {"setup": time.monotonic()}
         forked_keeper.fork(flags.keeper_s)
         super().__init__(flags)
-        self.work.model.register_load_state_dict_post_hook(lambda *_: time.sleep(flags.transfer_ms / 1e3))
+        self.work.model.register_load_state_dict_post_hook(lambda *_: time.sleep(flags.sleep_s))
 
     def _log_event(self, event: TimelineEvent) -> None:
         ended = {"want": "setup", "healed": "transfer"}.get(event.kind)
@@ -70,7 +72,7 @@ class Torchft(WithTorchft):
         def receive_slowly(**options: object) -> object:
             began_at = time.monotonic()
             state = receive(**options)
-            time.sleep(self.flags.transfer_ms / 1e3)
+            time.sleep(self.flags.sleep_s)
             log_span(self.flags, "transfer", began_at)
             return state
 
@@ -85,7 +87,7 @@ class Torchrun(WithTorchrun):
         """Load the checkpoint over the slow link."""
         began_at = time.monotonic()
         if counters := super().resume():
-            time.sleep(self.flags.transfer_ms / 1e3)
+            time.sleep(self.flags.sleep_s)
             log_span(self.flags, "transfer", began_at)
         return counters
 
@@ -106,6 +108,10 @@ def main() -> None:
         time.sleep(flags.restart_s)
         log_span(flags, "setup", began_at)
     started.touch()
+    flags.sleep_s = transfer_s = flags.transfer_ms / 1e3
+    if transfer_s and flags.state_mib and flags.system != "torchrun":
+        flags.sleep_s = 0.0
+        slow_link.limit((flags.state_mib << 20) / transfer_s, partial(log_span, flags, "transfer"))
     {"ftkit": Ftkit, "torchft": Torchft, "torchrun": Torchrun}[flags.system](flags).run()
 
 
