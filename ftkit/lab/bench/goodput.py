@@ -198,6 +198,7 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
         "ftkit_loss_over_best_peer": ranking.over_best_peer(rows),
         "ratio_above_floor": ranking.over_best_peer(rows, "lost_s", floor_s),
         "ratio_above_floor_with_notices": ranking.over_best_peer(rows, "lost_with_notices_s", floor_s),
+        "total_ratio_above_floor": ranking.over_best_peer(rows, "total_s", floor_s),
         "each": [
             {"notice": False, **change, "run": run}
             for run, trial in enumerate(trials, 1)
