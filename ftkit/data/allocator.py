@@ -67,6 +67,7 @@ class SampleAllocator:
         """Create the allocator. `wait` is a function that blocks until the next round has finished."""
         self._replica_id = replica_id
         self._wait = wait
+        self.before_draw: Callable[[], object] = lambda: None
         # Owned by the round thread, and equal on all members.
         self.allocated = Allocated(Allocation(), (0, 0))
         # Owned by the training thread.
@@ -169,6 +170,7 @@ class SampleAllocator:
         If the replica has no samples left, this method waits for a synchronization round to assign more.
         Such waits occur at the start and the end of training, and when a round is very late.
         """
+        self.before_draw()
         while not (ended := self._known.allocation.place.ended(self._known.total)) or not self._mine.holes:
             if self.finished:
                 return None
@@ -217,6 +219,12 @@ class SampleAllocator:
     def end_step(self) -> None:
         """Record that an optimizer step has used the samples that were drawn last."""
         self._step_is_over = True
+
+    def put_back(self) -> None:
+        """Hand out the samples of the current inner step again, unless a round has already counted them."""
+        num_samples = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
+        self.num_drawn = max(self.num_drawn - num_samples, self._snapshot[1], self._before)
+        self._take_over(self._known)
 
     def mark(self, fragment: int, interval: int) -> None:
         """Note how many samples have been drawn when a part of the model is copied for averaging.

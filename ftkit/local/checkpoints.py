@@ -19,7 +19,7 @@ from typing import Any
 
 from ftkit.errors import CheckpointError
 from ftkit.local.handover import Handover
-from ftkit.local.script_state import ScriptState
+from ftkit.local.script_state import TENSOR_HOLDERS, Point, ScriptState
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.state.registry import can_be_sent
@@ -123,7 +123,8 @@ class InnerState:
             answer.put(self._copy())
 
     def _copy(self) -> dict[str, object]:
-        found: dict[str, object] = {"local_step": self.counter[1]()}
+        found: dict[str, object] = {"local_step": self.counter[1]() + self._script.is_dry}
+        found |= self._script.place()
         if can_be_sent(states := [scheduler.state_dict() for scheduler in self.schedulers]):
             found["schedulers"] = deep_copy(states)
         if self._peers.inner is not None:
@@ -147,20 +148,34 @@ class InnerState:
         loaded, self._loaded = self._loaded, None
 
         def load() -> None:
-            if loaded:
-                self.counter[0](loaded["local_step"])
-            if self._peers.inner is None:
-                return
-            if loaded.get("state") is None:
-                logger.warning("the checkpoint was saved without the script's `state`, which starts anew")
-                return
-            saved, live = loaded["state"], self._peers.inner[1]()
-            report_overrides(saved, live)
-            if self._peers.objects and isinstance(live, dict) and isinstance(saved, dict):
-                if edited := sorted(saved.keys() ^ live.keys()):
-                    logger.warning("only the script or the checkpoint has these in `state`: %s", edited)
-                saved = {name: saved.get(name, own) for name, own in live.items()}
-            self._peers.load_inner(saved, "the checkpoint")
+            point = loaded.get("point") if self._has_counters() and "state" in loaded else None
+            if loaded:  # The dry run counts the saved step again.
+                self.counter[0](loaded["local_step"] - (point == Point.AFTER_UPDATE))
+            found = {"state": self._fitted(loaded.get("state")), "point": point or Point.OUTSIDE.value}
+            self._script.receive({**loaded, **found, "origin": "the checkpoint"})
 
         if loaded is not None:
             self._handover.tell(self._handover.asked, load)
+
+    def _has_counters(self) -> bool:
+        """Return whether the state may hold a value that the script advances, and thus needs a dry run."""
+        objects = self._peers.objects.values()
+        others = [
+            one for one in objects if not isinstance(one, TENSOR_HOLDERS) and one not in self.schedulers
+        ]
+        return bool(others) if objects else self._peers.inner is not None
+
+    def _fitted(self, saved: object) -> object:
+        """Return the state to load, given the one in a checkpoint. The script may have been edited since."""
+        if self._peers.inner is None:
+            return {}
+        live = self._peers.inner[1]()
+        if saved is None:
+            logger.warning("the checkpoint was saved without the script's `state`, which starts anew")
+            return live
+        report_overrides(saved, live)
+        if self._peers.objects and isinstance(live, dict) and isinstance(saved, dict):
+            if edited := sorted(saved.keys() ^ live.keys()):
+                logger.warning("only the script or the checkpoint has these in `state`: %s", edited)
+            return {name: saved.get(name, own) for name, own in live.items()}
+        return saved

@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import logging
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
 from typing import Any
@@ -30,12 +30,13 @@ from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
-from ftkit.local.script_state import ScriptState
+from ftkit.local.script_state import Point, ScriptState
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.restore_check import StateProbe
+from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)
@@ -56,7 +57,8 @@ class DiLoCo:
         inner_optimizer: the optimizer that trains the model between rounds, or a list of optimizers that
             divide the parameters among them. A step of the last optimizer completes an inner step.
         outer_optimizer: a new torch optimizer over the model's parameters, or one per fragment. None selects
-            SGD with lr 0.7 and a Nesterov momentum that grows to 0.9 in the first 27 rounds.
+            SGD with lr 0.7 and a Nesterov momentum that grows to 0.9 in the first 27 rounds. If the
+            script changes the learning rate, a round uses the lowest rate among its members.
         sync_every: each fragment is averaged once every `sync_every` inner steps.
         backup_device: accepted for torchft compatibility; the global parameters are always in host memory.
         pin_memory: whether to keep the global parameters in pinned memory if there is a CUDA device.
@@ -122,8 +124,9 @@ class DiLoCo:
             keep_overlap=keep_overlap,
             pin_memory=pin_memory,
         )
-        if outer_optimizer is not None:
-            self._global.optimizer = GivenOptimizer(self._global, outer_optimizer)
+        self._given = None if outer_optimizer is None else GivenOptimizer(self._global, outer_optimizer)
+        if self._given is not None:
+            self._global.optimizer = self._given
         elif not self._averages:
             self._global.optimizer = Nesterov(self._global)
         modules = [model_fragments] if isinstance(model_fragments, nn.Module) else list(model_fragments)
@@ -137,7 +140,12 @@ class DiLoCo:
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
         self._peers = train_locally(manager, self._allocator)
         is_restored = self._peers.checkpoints is not None or not manager.settings.alone
-        self._script = ScriptState(self._peers, self._modules, self._steps_since_round)
+        outer = [] if self._given is None else self._given.optimizers
+        self._script = ScriptState(self._peers, self._modules, self._steps_since_round, self._inner, outer)
+        self._allocator.before_draw = self._before_draw
+        self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
+        """The gradients that the optimizers must not see in a dry run; see `ftkit.local.script_state`."""
+        self._num_dry = 0
         self._probe = StateProbe(
             self._script.save if is_restored else dict,
             lambda: [list(optimizer.state.values()) for optimizer in self._inner],
@@ -239,11 +247,32 @@ class DiLoCo:
     def _trained(self) -> list[torch.Tensor]:
         return [p for group in self._groups() for p in group["params"]]
 
-    def _before_step(self, *_: object) -> None:
+    def _before_draw(self) -> None:
+        if self._hooks and self._rounds.received:
+            self._at(Point.DRAW, self._look_in)
+        self._reach(Point.DRAW)
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        self._reach(Point.BEFORE_UPDATE)
         while self._rounds.state is State.COPYING:
             with self._waiting():
                 self._rounds.wait_copied()
-            self._round_thread.check()
+            self._at(Point.BEFORE_UPDATE, self._round_thread.check)
+        for parameter in parameters_of(optimizer) if self._script.is_dry else ():
+            self._hidden[parameter], parameter.grad = parameter.grad, None
+
+    def _at(self, point: Point, work: Callable[[], None]) -> None:
+        """Do work that may save or load the script's state. After an exception, the script stays there."""
+        self._script.point = point
+        work()
+        self._script.point = Point.OUTSIDE
+
+    def _reach(self, point: Point) -> bool:
+        """Return whether the script has just caught up with the state that it has received."""
+        has_caught_up = self._script.reach(point)
+        if has_caught_up:
+            self._restore_schedules()
+        return has_caught_up
 
     def _after_step(self, *_: object) -> None:
         # The script may create its loader after the resume, so only the first step shows that it has none.
@@ -254,18 +283,20 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
-        self._round.since += not self._script.end_repeated_step()
+        if self._reach(Point.AFTER_UPDATE):
+            self._num_dry += 1
+            self._allocator.put_back()
+        else:
+            self._round.since += 1
+        while self._hidden:
+            parameter, parameter.grad = self._hidden.popitem()
         self._allocator.end_step()
         self._peers.note_inner_step()
         self._meter.end_inner_step()
         self._follow_schedule()
         self._probe.at(self.local_step)
         if self._rounds.end_step() or self._round.since >= self._due:
-            self._script.is_in_step = True
-            try:
-                self._look_in()
-            finally:
-                self._script.is_in_step = False
+            self._at(Point.AFTER_UPDATE, self._look_in)
         self._timer.open_gap()
 
     def _waiting(self) -> AbstractContextManager[None]:
@@ -278,7 +309,7 @@ class DiLoCo:
 
         The unit is samples if the script uses ftkit's DataLoader, and optimizer steps otherwise.
         """
-        made = self.local_step - (self._resumed_at or 0)
+        made = self.local_step - (self._resumed_at or 0) - self._num_dry
         return self._allocator.num_drawn if self._allocator.in_use else made
 
     @property
@@ -329,6 +360,8 @@ class DiLoCo:
             blocked = self._blocked
             late = blocked or (overdue and not (self._schedule.delay is None and rounds.in_quorum))
             if rounds.received:
+                if self._script.postpones():
+                    return
                 self._adopt()
             elif rounds.state is State.DONE:
                 if self._round.since < self._merge_at and not blocked:
@@ -373,6 +406,7 @@ class DiLoCo:
         self._taken = self._done
         part.weight = self._taken - self._sent[part.fragment]
         part.stream = self._allocator.fingerprint()
+        part.rates = [] if self._given is None else self._given.rates(part.fragment)
         self._allocator.mark(part.fragment, self._interval)
         self._waits = part.scheduled and delay is not None
         self._merge_at = self._round.since + (delay or 0) if self._waits else 0
@@ -423,11 +457,14 @@ class DiLoCo:
         self._round.since = self._rounds.ahead if since is None else since
         self._round.merged = self.last_round.number
         self._needs_round = False
+        self._restore_schedules()
+        self._peers.note_merge(self.last_round.number, healed=healed)
+
+    def _restore_schedules(self) -> None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch warns about scheduler steps without optimizer steps
             self._load_schedules()
             self._follow_schedule()
-        self._peers.note_merge(self.last_round.number, healed=healed)
 
     def _reported_place(self) -> Place:
         assert self._rounds.place is not None, "a quorum was joined"
@@ -498,7 +535,7 @@ class DiLoCo:
     def _wait_for_round(self) -> None:
         """Wait until the next synchronization round assigns new samples to this replica."""
         self._needs_round = True
-        self._look_in()
+        self._at(Point.DRAW, self._look_in)
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:

@@ -309,12 +309,21 @@ class GlobalParameters:
         return mean, own
 
     @torch.no_grad()
-    def step(self, fragment: int, contributors: int, *, sent: bool = True, unchanged: bool = False) -> None:
+    def step(
+        self,
+        fragment: int,
+        contributors: int,
+        *,
+        sent: bool = True,
+        unchanged: bool = False,
+        rates: Sequence[float] = (),
+    ) -> None:
         """Update the global parameters from the all-reduced sum, and prepare the merge into the model.
 
         The sum is divided by `contributors`. `sent` means that this replica contributed to the sum. Pass
         `unchanged=True` if the sum contains this replica's whole update and the replica has not trained since
         the snapshot. In that case the merge makes the model bitwise equal to the global parameters.
+        `rates` replace the learning rates of the script's outer optimizer.
         """
         values = self.values[fragment]
         own, mean = self._own[: values.numel()], self._mean[: values.numel()]
@@ -328,7 +337,7 @@ class GlobalParameters:
             trained = self.trained(fragment).numel()
             values[trained:].sub_(mean[trained:])
             assert self.optimizer is not None, "given before the first round"
-            self.optimizer.step(fragment, mean[:trained])
+            self.optimizer.step(fragment, mean[:trained], rates)
         if copies:
             own.copy_(values)
         else:
@@ -444,7 +453,7 @@ class Nesterov:
         self.momentum = momentum
 
     @torch.no_grad()
-    def step(self, fragment: int, gradient: torch.Tensor) -> None:
+    def step(self, fragment: int, gradient: torch.Tensor, _rates: Sequence[float] = ()) -> None:
         """Update the global parameters of one part of the model. The flat `gradient` is overwritten."""
         momentum = min(self.momentum, self._rounds[fragment] / (self._rounds[fragment] + 3))
         self._rounds[fragment] += 1
@@ -477,6 +486,17 @@ class Nesterov:
         self._rounds = [int(number) for number in state["rounds"]]
 
 
+def _step_with(optimizer: torch.optim.Optimizer, rates: Sequence[float]) -> None:
+    """Step with other learning rates, but leave the optimizer's own to a scheduler that may be using them."""
+    twin = object.__new__(type(optimizer))
+    given = [group | {"lr": rate} for group, rate in zip(optimizer.param_groups, rates, strict=True)]
+    vars(twin).update(vars(optimizer), param_groups=[dict(group) for group in given])
+    type(optimizer).step(twin)
+    for group, before, after in zip(optimizer.param_groups, given, twin.param_groups, strict=True):
+        group.update({key: value for key, value in after.items() if value is not before.get(key)})
+    vars(optimizer).update(vars(twin), param_groups=optimizer.param_groups, _opt_called=True)
+
+
 class GivenOptimizer:
     """An adapter that makes the user's outer optimizer update the global parameters instead of the model.
 
@@ -487,13 +507,13 @@ class GivenOptimizer:
         self, parameters: GlobalParameters, given: torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
     ) -> None:
         fragments = parameters.fragments
-        self._optimizers = [given] if isinstance(given, torch.optim.Optimizer) else list(given)
-        if len(self._optimizers) not in (1, len(fragments)):
+        self.optimizers = [given] if isinstance(given, torch.optim.Optimizer) else list(given)
+        if len(self.optimizers) not in (1, len(fragments)):
             raise ConfigError(
-                f"{len(self._optimizers)} outer optimizers were given for {len(fragments)} fragments; "
+                f"{len(self.optimizers)} outer optimizers were given for {len(fragments)} fragments; "
                 "pass one outer optimizer for the whole model, or one per fragment"
             )
-        self._of = self._optimizers * (len(fragments) // len(self._optimizers))
+        self._of = self.optimizers * (len(fragments) // len(self.optimizers))
         """The optimizer of each fragment."""
         self._globals = [[torch.nn.Parameter(v) for v in parameters.views(p)] for p in range(len(fragments))]
         for p, (part, values) in enumerate(zip(fragments, self._globals, strict=True)):
@@ -503,7 +523,7 @@ class GivenOptimizer:
             for part, values in zip(fragments, self._globals, strict=True)
             for parameter, value in zip(part.parameters, values, strict=True)
         }
-        for optimizer in self._optimizers:
+        for optimizer in self.optimizers:
             if needs_closure(optimizer):
                 raise ConfigError(
                     f"{type(optimizer).__name__} needs a closure, so it cannot be an outer optimizer"
@@ -531,8 +551,12 @@ class GivenOptimizer:
                 f"parameter {missing[0]} is trained, but is missing from the outer optimizer; add it there"
             )
 
+    def rates(self, fragment: int) -> list[float]:
+        """Return the current learning rate of each parameter group of a fragment's optimizer."""
+        return [float(group.get("lr") or 0) for group in self._of[fragment].param_groups]
+
     @torch.no_grad()
-    def step(self, fragment: int, gradient: torch.Tensor) -> None:
+    def step(self, fragment: int, gradient: torch.Tensor, rates: Sequence[float] = ()) -> None:
         """Run the user's outer optimizer on one part of the model.
 
         Only that part's parameters get a gradient, so the optimizer skips all other parameters.
@@ -540,28 +564,33 @@ class GivenOptimizer:
         values = self._globals[fragment]
         for value, part in zip(values, torch.split(gradient, [v.numel() for v in values]), strict=True):
             value.grad = part.view(value.shape)
-        self._of[fragment].step()
+        optimizer = self._of[fragment]
+        is_scheduled = any("initial_lr" in group for group in optimizer.param_groups)
+        if rates and (is_scheduled or list(rates) != self.rates(fragment)):
+            _step_with(optimizer, rates)
+        else:
+            optimizer.step()
         for value in values:
             value.grad = None
 
     def state_dict(self) -> object:
         """Return the state dicts of all outer optimizers, without copying their tensors."""
-        return [optimizer.state_dict() for optimizer in self._optimizers]
+        return [optimizer.state_dict() for optimizer in self.optimizers]
 
     def load_state_dict(self, state: Any) -> None:
         """Load the state of each optimizer."""
-        if not isinstance(state, list) or len(state) != len(self._optimizers):
+        if not isinstance(state, list) or len(state) != len(self.optimizers):
             raise FtkitError(
                 "the state from a peer or checkpoint does not fit this replica's outer optimizers; pass "
                 "the same `outer_optimizer` on all replicas and after a restart"
             )
-        for optimizer, given in zip(self._optimizers, state, strict=True):
+        for optimizer, given in zip(self.optimizers, state, strict=True):
             load_optimizer_state(optimizer, given)
 
     def live_state(self) -> object:
         """Return the same as `state_dict`, but with each state tensor sharded like its parameter."""
         states = []
-        for optimizer in self._optimizers:
+        for optimizer in self.optimizers:
             state = dict(optimizer.state_dict())
             if {"state", "param_groups"} <= state.keys():
                 numbers = [number for group in state["param_groups"] for number in group["params"]]

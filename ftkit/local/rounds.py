@@ -117,6 +117,9 @@ class FragmentRound:
         The replicas compare fingerprints to check that they read the same data. See
         `SampleAllocator.fingerprint`.
         """
+        self.rates: list[float] = []
+        """The learning rates of the script's outer optimizer, as they were at the snapshot."""
+        self._agreed_rates: list[float] = []
         self.sound = True
         """Whether this replica's parameters are finite."""
         self._num_dropped = 0
@@ -222,6 +225,7 @@ class FragmentRound:
             peers.meter.note_bad_gradients()
         if self._deals:
             self._reports = self._exchange(peers, self._allocator.report(is_dropped=not self.sound))
+        self._agreed_rates = self._lowest_rates(peers) if self.rates else []
         if self._total:  # otherwise no replica has trained since the last round
             self._sum(peers, weight * len(self._members) / self._total)
 
@@ -251,6 +255,14 @@ class FragmentRound:
         peers.reduce([numbers])
         return {name: HeldProgress(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 
+    def _lowest_rates(self, peers: Peers) -> list[float]:
+        """Return the outer learning rates that all members use (L3), although their schedulers may differ."""
+        rates = torch.zeros(len(self._members), len(self.rates), dtype=torch.float64, device="cpu")
+        if peers.reports:
+            rates[self._members.index(peers.name)] = rates.new_tensor(self.rates)
+        peers.reduce([rates])
+        return rates.amin(0).tolist()
+
     def apply(self, *, unchanged: bool) -> None:
         """Update the global parameters with the reduced sum, and prepare the merge.
 
@@ -261,7 +273,7 @@ class FragmentRound:
             if self._total:
                 sent = self.sound and self.weight > 0
                 whole = unchanged and (self._codec is None or len(self._members) == 1)
-                self._global.step(p, len(self._members), sent=sent, unchanged=whole)
+                self._global.step(p, len(self._members), sent=sent, unchanged=whole, rates=self._agreed_rates)
             else:
                 self._global.skip(p)
             if self.scheduled:

@@ -1,9 +1,9 @@
-"""Give a replica that heals the script's state of a peer, at the same place in the loop as on that peer.
+"""Continue the script's state from a peer or a checkpoint at the point of the loop at which it was saved.
 
-The peer saves its state within `optimizer.step()`, when the script may have counted the step but has not yet
-stepped its scheduler. A new replica loads the state before its loop, and so runs the start of that iteration
-a second time. Its first inner step therefore stands in for the peer's. It does not count towards the next
-round, and at its end the values other than tensors are loaded again.
+The state is mostly saved within `optimizer.step()`, when the script may have counted the step but has not yet
+stepped its scheduler. A new process loads the state before its loop, and so runs the start of that iteration
+a second time. Its first inner step is therefore a *dry run*, whose update sees no gradients. When the script
+reaches the point of the save, the values other than tensors are loaded again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
 """
@@ -11,64 +11,111 @@ All code here runs on the training thread. `ftkit.runtime.drivers.lending` trans
 from __future__ import annotations
 
 import copy
+import enum
 import logging
-from collections.abc import Callable
-from typing import Any
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import cache
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from ftkit.runtime.drivers.peers import Peers
+from ftkit.runtime.process_changes import Patch
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.tree import map_leaves, tensors_in
 from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
 
-_TENSOR = object()
+_TENSOR = torch.empty(0, device="cpu")
 """Stands for a tensor in a copy of the state that must not keep the tensor's memory."""
+
+TENSOR_HOLDERS = (torch.nn.Module, Optimizer, DataLoader)
+"""The objects that are loaded only once."""
+
+
+class Point(enum.IntEnum):
+    """Where the script is while ftkit saves or loads its state. Checkpoints store the values."""
+
+    OUTSIDE = 0
+    """Before or after the loop, or in `sync`."""
+    DRAW = 1
+    """In ftkit's DataLoader."""
+    BEFORE_UPDATE = 2
+    AFTER_UPDATE = 3
+
+
+class _Pending(NamedTuple):
+    """What is loaded again when the script reaches `point`."""
+
+    point: Point
+    values: Any
+    options: list[dict[str, Any]]
+    """The hyperparameters of each parameter group, from which a scheduler may compute the next ones."""
 
 
 class ScriptState:
     """The state that the script has given to the manager, such as its inner optimizer and its counters."""
 
-    def __init__(self, peers: Peers, model: torch.nn.Module, since: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        peers: Peers,
+        model: torch.nn.Module,
+        since: Callable[[], int],
+        inner: Sequence[Optimizer],
+        outer: Sequence[Optimizer],
+    ) -> None:
         """`since` returns the number of inner steps that count towards the job's next round."""
         self._peers = peers
         self.sharded: list[torch.Tensor] = []
         """One DTensor of each sharding that the model and the state are known to have."""
         self.learn(list(model.parameters()))
         self._since = since
-        self.is_in_step = False
-        """Whether the training thread is within the inner optimizer's `step()`."""
+        self._optimizers, self._outer = [*outer, *inner], outer
+        self.point = Point.OUTSIDE
         self.has_lent = False
         """Whether a peer expects the next round at the step at which this replica has announced it."""
         self.received: dict[str, Any] | None = None
-        """A peer's result of `lend` that is not loaded yet."""
-        self._repeated: Any = None
-        """The received state without its tensors, until the step that stands in for the peer's has ended."""
+        """A result of `lend` from a peer or a checkpoint that is not loaded yet."""
+        self._pending: _Pending | None = None
+
+    @property
+    def is_dry(self) -> bool:
+        """Whether the next inner step is a dry run."""
+        return self._pending is not None and self._pending.point is Point.AFTER_UPDATE
 
     def save(self) -> object:
         """Return the script's state, without copying it."""
         if self._peers.inner is None:
             return {}
-        state = self._peers.inner[1]() if self.received is None else self.received["state"]
+        if self.received is not None:
+            return self.received["state"]
+        state = self._peers.inner[1]()
         self.learn(state)
-        return state
+        return state if self._pending is None else _with_tensors(self._pending.values, state)
 
     def learn(self, state: object) -> None:
         """Add the shardings of a state's tensors to `sharded`."""
         found = (one for one in (*tensors_in(state), *self.sharded) if isinstance(one, DTensor))
         self.sharded = list({(one.device_mesh, one.placements): one for one in found}.values())
 
+    def place(self) -> dict[str, object]:
+        """Return the place in the loop that belongs to the result of `save`, and the outer learning rates."""
+        if self.received is not None:
+            return {key: self.received[key] for key in self.received.keys() & {"since", "point", "rates"}}
+        point = self.point if self._pending is None else self._pending.point
+        rates = [group.get("lr") for group in _groups_of(self._outer)]
+        return {"since": self._since(), "point": point.value, "rates": copy.deepcopy(rates)}
+
     def lend(self) -> dict[str, object]:
         """Return the state, and the place in the loop at which it was taken."""
         self.has_lent = True
-        if self.received is not None:
-            return self.received
-        is_in_step = self.is_in_step or self._repeated is not None
-        return {"state": self.save(), "since": self._since(), "is_in_step": is_in_step}
+        return {"state": self.save(), **self.place()}
 
     def examples(self) -> Examples:
         """Return the tensors that show a transport how to create a peer's, such as the meshes of DTensors."""
@@ -80,33 +127,77 @@ class ScriptState:
         return Examples(self.sharded, {"state": own})
 
     def receive(self, lent: dict[str, Any]) -> None:
-        """Keep a peer's result of `lend` until the model adopts the global parameters."""
+        """Keep a result of `lend` until the model adopts the global parameters."""
         self.received = lent
 
+    def postpones(self) -> bool:
+        """Return True once if the received state is best loaded at the next draw, where it was saved.
+
+        The rest of this iteration would otherwise change it a second time.
+        """
+        lent = self.received
+        if lent is None or self.point is not Point.AFTER_UPDATE or lent.get("point") != Point.DRAW:
+            return False
+        lent["delays"] = lent.get("delays", 0) + 1
+        return bool(lent["delays"] == 1)
+
     def load(self) -> int | None:
-        """Load the received state, and return the peer's steps since the last round. None means no state."""
+        """Load the received state, and return its steps since the last round, if they are known."""
         lent, self.received = self.received, None
-        if lent is None:
-            return None
-        self._repeated = None
-        if lent.get("is_in_step") and not self.is_in_step:
-            self._repeated = map_leaves(lent["state"], _without_tensor)
-        self._peers.load_inner(lent["state"], "a peer")
+        if lent is None or self._peers.inner is None:
+            return None if lent is None else lent.get("since")
+        point, self._pending = Point(lent.get("point", Point.OUTSIDE)), None
+        is_elsewhere = point not in (Point.OUTSIDE, self.point)
+        values = map_leaves(lent["state"], _without_tensor) if is_elsewhere else None
+        with nullcontext() if self.point is Point.OUTSIDE else _keeping_loaders():
+            self._peers.load_inner(lent["state"], lent.get("origin", "a peer"))
+        # The outer optimizers have arrived earlier, and their schedulers may have stepped since.
+        if len(groups := _groups_of(self._outer)) == len(lent.get("rates", ())):
+            for group, rate in zip(groups, lent.get("rates", ()), strict=True):
+                group["lr"] = rate
+        if is_elsewhere:
+            options = [{**group, "params": None} for group in _groups_of(self._optimizers)]
+            self._pending = _Pending(point, values, copy.deepcopy(options))
         return lent.get("since")
 
-    def end_repeated_step(self) -> bool:
-        """Return whether the step that ends stands in for the peer's. If so, undo what it has counted."""
-        before, self._repeated = self._repeated, None
-        if before is None:
+    def reach(self, point: Point) -> bool:
+        """If the loaded state was saved at this point, undo the changes since the load and return True."""
+        pending = self._pending
+        if pending is None or pending.point > point:
             return False
-        state = _with_tensors(before, self.save())
+        if pending.point < point:  # This script does not pass that point.
+            self._pending = None
+            return False
+        state: Any = self.save()
+        self._pending = None
         if not self._peers.objects:
-            self._peers.load_inner(state, "a peer")
+            with _keeping_loaders():
+                self._peers.load_inner(state, "a peer or the checkpoint")
         for name, item in self._peers.objects.items():
-            # A loader would apply a loaded position to its next epoch.
-            if not isinstance(item, torch.nn.Module | torch.optim.Optimizer | DataLoader):
+            if not isinstance(item, TENSOR_HOLDERS):
                 load_object(item, state[name])
+        for group, options in zip(_groups_of(self._optimizers), pending.options, strict=False):
+            group.update(options, params=group["params"])
         return True
+
+
+def _groups_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
+
+
+@contextmanager
+def _keeping_loaders() -> Iterator[None]:
+    """Make torchdata's loaders ignore a position. One that is in use would apply it to its next epoch."""
+    kind = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
+    with ExitStack() as opened:
+        if kind is not None:
+            _without_loading(kind).hold(opened)
+        yield
+
+
+@cache
+def _without_loading(kind: type) -> Patch:
+    return Patch(kind, "load_state_dict", lambda _: lambda *_, **__: None)
 
 
 def _without_tensor(value: object) -> object:
@@ -122,5 +213,5 @@ def _with_tensors(before: Any, now: Any) -> Any:
         return merged
     if type(before) in (list, tuple) and type(now) is type(before) and len(before) == len(now):
         return type(now)(map(_with_tensors, before, now))
-    has_other_structure = isinstance(before, dict | list | tuple)
-    return now if before is _TENSOR or has_other_structure or isinstance(now, torch.Tensor) else before
+    has_tensors = next(iter(tensors_in([before, now])), None) is not None
+    return now if has_tensors else before
