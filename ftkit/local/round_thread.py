@@ -25,6 +25,7 @@ from ftkit.runtime.drivers.peers import Peers
 
 logger = logging.getLogger(__name__)
 
+THREAD_NAME = "ftkit-rounds"
 PARTING_S = 10.0
 """How many seconds a leaving replica searches for peers that can receive its last updates.
 
@@ -45,7 +46,7 @@ class RoundThread:
         peers.apply_round = self.settle
         agree = (lambda step: peers.in_group([step])[0]) if peers.num_ranks > 1 else None
         self.handover: Handover[Place] = Handover(agree, peers.wake)
-        self._thread = threading.Thread(target=self._run, name="ftkit-rounds", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
         self._closed = False
         self.inner = InnerState(peers, script, self.handover, round_.joined)
         self._lending = Lending(peers, self._ask, self.inner.note_heal)

@@ -29,6 +29,7 @@ from ftkit.lab.processes import keepers_of
 from tests.conftest import wait_until
 
 TRAINER = Path(__file__).parents[1] / "runtime" / "trainer.py"
+LOCAL = TRAINER.with_name("counting_trainer.py")
 
 
 @pytest.fixture
@@ -253,12 +254,17 @@ def test_a_replica_that_was_told_to_hang_does_not_count_as_one_that_keeps_traini
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 @pytest.mark.parametrize(
-    "phase", ["backward", *(pytest.param(p, marks=pytest.mark.extended) for p in ("forward", "loader"))]
+    ("phase", "script"),
+    [
+        ("backward", TRAINER),
+        *(pytest.param(phase, TRAINER, marks=pytest.mark.extended) for phase in ("forward", "loader")),
+        *(pytest.param(phase, LOCAL, marks=pytest.mark.extended) for phase in ("backward", "loader")),
+    ],
 )
 def test_the_command_makes_a_users_script_hang(
-    chaos_job: Callable[..., LaunchedJob], chaos_etcd: EtcdServer, tmp_path: Path, phase: str
+    chaos_job: Callable[..., LaunchedJob], chaos_etcd: EtcdServer, tmp_path: Path, phase: str, script: Path
 ) -> None:
-    job = chaos_job(TRAINER, "--period-ms", 20, injector=True, timeout=5, hang_grace=600)
+    job = chaos_job(script, "--period-ms", 20, injector=True, timeout=5, hang_grace=600)
     job.wait_training("trainer-0", "trainer-1")
     flags = ["--etcd", chaos_etcd.url, "--job", job.name, "--log", str(tmp_path), "--turmoil", "0"]
     # The plan has one fault, which may wait for the job for as long as the command runs.

@@ -37,7 +37,7 @@ class OwnTransport:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--until", type=Path)
+    parser.add_argument("--until", type=Path, default=Path("until"))
     parser.add_argument("--method", choices=["DiLoCo", "streaming", "LocalSGD", "DDP"], default="DiLoCo")
     parser.add_argument("--torchft", action="store_true", help="use callbacks and torchft's manager")
     parser.add_argument("--own-transport", action="store_true")

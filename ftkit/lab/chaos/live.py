@@ -20,7 +20,7 @@ from ftkit.dashboard.job import read
 from ftkit.errors import ConfigError, EtcdError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
-from ftkit.lab.faults.kinds import FROM_OUTSIDE, HANGS, ON_REQUEST, SICK, TABLE
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, SICK, TABLE
 from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.servers import revoke
@@ -127,8 +127,6 @@ def why_impossible(kind: str, roster: Roster) -> str:
         return f"there is no fault {kind!r}; choose from {', '.join((*FROM_OUTSIDE, *ON_REQUEST, *SICK))}"
     if kind not in (*ON_REQUEST, *SICK):
         return f"{kind} cannot be injected into a running job; run scripts/chaos.py --faults {kind}"
-    if kind in HANGS and roster.trains_locally:
-        return f"{kind} does not apply to DiLoCo and LocalSGD, where no step waits for a peer"
     if kind in SICK and roster.trains_locally:
         return f"{kind} does not apply to DiLoCo and LocalSGD, which exchange no gradients"
     plain = [target.replica_id for target in roster.targets if Orders.of_process(target.pid) is None]

@@ -34,6 +34,7 @@ from ftkit.lab.faults.kinds import SICK
 from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
+from ftkit.local.round_thread import THREAD_NAME
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
@@ -83,6 +84,7 @@ class Saboteur:
         register_optimizer_step_post_hook(self._updated)
         self._after(ProgressReporter, "mark", lambda phase, *_: MARKS.get(phase, ""))
         self._after(ProgressReporter, "committed", lambda *_: "loader")
+        self._after(ProgressReporter, "inner_step", lambda *_: "loader")
         self._after(Timeline, "record", lambda event, *_: EVENTS.get(event, ""))
         self._after(CopyAhead, "_ask", self._copy)
         self._after(ProgressReporter, "note_rehearsal", lambda since: "rehearsal" if since else "")
@@ -179,6 +181,8 @@ class Saboteur:
 
         Return the request, or None if there is none. If the requested action is "raise", raise `Injected`.
         """
+        if phase in ("loader", "update") and threading.current_thread().name == THREAD_NAME:
+            return None  # In local training, these phases belong to the inner step.
         order = self._orders.take(self._replica, phase)
         if order is not None and order.act == "kill-peer":
             self._kill_peer(order)

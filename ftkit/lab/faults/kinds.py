@@ -157,7 +157,7 @@ They ruin the training unless the job has `check_gradients`, which excludes that
 """
 TOTAL = ("lose-all", "lose-all-and-etcd")
 """The faults that leave no replica with the state. The job needs checkpoints to survive them."""
-NOT_LOCAL = ("nan", "corrupt", *SICK, *HANGS, *STAGES, *TOTAL)
+NOT_LOCAL = ("nan", "corrupt", *SICK, *STAGES, *TOTAL)
 """The faults that do not apply to a job that trains with LocalSGD or DiLoCo."""
 ASKED_FOR = ("nan", "corrupt", "net-flip", *SICK)
 """The faults that silently corrupt data.
