@@ -1,6 +1,7 @@
 """Generate training scripts, run each through a plan of faults, and compare it with plain torch.
 
 python scripts/generate.py --pairs
+python scripts/generate.py --pairs --local
 python scripts/generate.py --pairs --device cuda
 python scripts/generate.py --pairs --row 17 --shrink
 python scripts/generate.py --seeds 200 --start 0
@@ -30,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests.generated import devices, pairs, render
+from tests.generated import devices, local_pairs, pairs, render
 from tests.generated.job import gpus
 from tests.generated.judge import Verdict, judge
 from tests.generated.shrink import shrink
@@ -65,6 +66,7 @@ def main() -> int:
     """Parse the command line and run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--pairs", action="store_true", help="run each pair of features instead of seeds")
+    parser.add_argument("--local", action="store_true", help="let --pairs cover local training only")
     parser.add_argument("--row", type=int, nargs="+", default=[], help="run these rows of --pairs only")
     parser.add_argument(
         "--journal", type=Path, help="keep the verdicts in this file, and skip the scripts that have passed"
@@ -81,11 +83,14 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=float("inf"), help="start no job after this time")
     parser.add_argument("--output", type=Path, help="the folder for the scripts and logs of the failures")
     arguments = parser.parse_args()
+    if arguments.local and (not arguments.pairs or arguments.device != "cpu"):
+        parser.error("--local needs --pairs, and runs on the CPU")
+    arguments.array = local_pairs if arguments.local else ARRAYS[arguments.device]
     seeds = range(arguments.start, arguments.start + arguments.seeds)
     specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
     specs = {name: replace(spec, device=arguments.device) for name, spec in specs.items()}
     if arguments.pairs:
-        rows = enumerate(ARRAYS[arguments.device].array(arguments.start))
+        rows = enumerate(arguments.array.array(arguments.start))
         specs = {f"row-{number}": spec for number, spec in rows if number in (arguments.row or [number])}
     specs |= {f"spec-{number}": spec for number, spec in enumerate(arguments.spec)}
     specs = {name: spec for name, spec in specs.items() if spec.front in arguments.front}
@@ -165,7 +170,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         if outcome == "failed" and arguments.shrink:
             reduce(spec, name, verdict, folder)
 
-    array = ARRAYS[arguments.device]
+    array = arguments.array
     wants_all_pairs = arguments.pairs and not arguments.row and set(arguments.front) == set(FRONTS)
     with ThreadPoolExecutor(arguments.workers) as pool:
         list(pool.map(try_spec, specs))

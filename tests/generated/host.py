@@ -2,7 +2,7 @@
 
 The script knows nothing of this module. The records come from torch's global hooks and the manager's public
 hooks, and a fault may strike before any line of the script. Local training has no hooks for its rounds, so
-`LocalReplica` wraps three private methods.
+`LocalReplica` wraps private methods.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -25,7 +26,7 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from tests.generated.spec import Fault, Spec
+from tests.generated.spec import PHASES, Fault, Spec
 
 
 class Host:
@@ -146,6 +147,9 @@ class Oracle(Host):
 class Replica(Host):
     """One rank of a replica. It talks to the job's supervisor through empty files; see `Job`."""
 
+    _PHASES: tuple[str, ...] = ()
+    """The points that count only for a fault that names them."""
+
     def __init__(self, order: dict) -> None:
         super().__init__(order)
         self._faults = self.spec.faults
@@ -248,12 +252,18 @@ class Replica(Host):
         """Pass a point at which a fault may strike."""
         if (number := self._armed) is None:
             return
-        self._delay -= 1
         fault = self._faults[number]
+        if place != f"the {fault.phase}" if fault.phase else place.removeprefix("the ") in self._PHASES:
+            return
+        self._delay -= 1
         if self._delay >= 0 or (fault.kind == "error" and not is_in_step):
             return
         self._armed = None
         sys.settrace(None)
+        self._strike(number, place)
+
+    def _strike(self, number: int, place: str) -> None:
+        fault = self._faults[number]
         self.note("fault", number=number, place=place, step=self._done)
         Path("striking").write_text(str(self._done))
         Path("striking").rename(f"struck-{number}")
@@ -269,39 +279,122 @@ class Replica(Host):
 class LocalReplica(Replica):
     """One rank in local training. It records its inner steps and its part in the rounds for `rounds.py`."""
 
-    def observe(self) -> None:
-        from ftkit import DiLoCo
-
-        for kind in ("offer", "merge", "adopt"):
-            setattr(DiLoCo, f"_{kind}", self._recorded(kind, getattr(DiLoCo, f"_{kind}")))
-
-    def _recorded(self, kind: str, method: Callable) -> Callable:
-        def call(local) -> None:
-            if kind == "offer":  # The peers may merge it before this call returns.
-                self.note(kind, round=local.last_round.number + 1)
-                return method(local)
-            method(local)
-            place = local.last_round
-            found = {"round": place.number, "members": place.members, "inner_steps": place.inner_steps}
-            return self.note(kind, weights=self._weights(), since=local._round.since, **found)
-
-        return call
-
-    def _weights(self) -> list[float]:
-        return torch.cat([self.part_of(one).flatten() for one in self.script["net"].parameters()]).tolist()
-
-    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
-        place = self.script["local"].last_round
-        self.follow_plan(place.inner_steps, place.members)
+    _PHASES = PHASES
 
     def run(self) -> None:
-        register_optimizer_step_pre_hook(self._before_step)
+        first = self._faults[0] if self._faults and self.order["after"] < 0 else None
+        if first and (first.kind, first.victim) == ("late start", self.order["replica"]):
+            if self.order["rank"] == 0:
+                self._strike(0, "the start")
+            _wait(Path("signalled-0").exists)
         super().run()
 
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if not _is_second(optimizer):
-            self.note("step", batches=self.batches)
-            self.forget_batches()
+    def observe(self) -> None:
+        from ftkit import DiLoCo
+        from ftkit.local.rounds import FragmentRound
+        from ftkit.runtime.drivers.peers import Peers
+
+        _wrap(DiLoCo, "_after_step", before=self._note_step)
+        _wrap(DiLoCo, "_offer", before=self._note_offer)  # The peers may merge it before the call returns.
+        _wrap(DiLoCo, "_adopt", after=partial(self._note_result, "adopt"))
+        _wrap(DiLoCo, "_merge", before=self._note_reason, after=partial(self._note_result, "merge"))
+        _wrap(FragmentRound, "apply", before=self._note_round)
+        for phase, (owner, method, when) in {
+            "snapshot": (FragmentRound, "copy", "before"),
+            "meeting": (FragmentRound, "meet", "after"),
+            "all-reduce": (Peers, "reduce", "before"),
+            "vote": (FragmentRound, "reduce", "after"),
+            "outer step": (FragmentRound, "apply", "before"),
+            "merge": (DiLoCo, "_merge", "before"),
+        }.items():
+            _wrap(owner, method, **{when: lambda _, phase=phase: self._pass(f"the {phase}", is_in_step=True)})
+
+    def _note_step(self, _: object) -> None:
+        is_dry = self.script["net"].last.weight.grad is None
+        self.note("step", batches=self.batches, values=self._values, is_dry=is_dry)
+        self.forget_batches()
+
+    def _note_offer(self, local) -> None:
+        self._note_reason(local)
+        number = local.last_round.number + 1
+        self.note("offer", round=number, is_early=self._is_early, values=values_of(self.script))
+
+    def _note_reason(self, local) -> None:
+        """Remember whether a lack of samples, a call of `sync` or a peer has asked for this round."""
+        self._is_early = local._blocked or local._rounds.wanted > 0 or not local._rounds.in_quorum
+
+    def _note_round(self, part) -> None:
+        self.note("round", round=part.number + 1, members=part._members)
+
+    def _note_result(self, kind: str, local) -> None:
+        place, script = local.last_round, self.script
+        self.note(
+            kind,
+            round=place.number,
+            members=place.members,
+            inner_steps=place.inner_steps,
+            since=local._round.since,
+            quorum=self._manager.quorum_id if kind == "adopt" else place.version.epoch,
+            is_early=kind == "merge" and self._is_early,
+            weights=torch.cat([self.part_of(one).flatten() for one in script["net"].parameters()]).tolist(),
+            values=values_of(script),
+            state=fingerprint_of(script, self.part_of),
+            step=script.get("progress", {}).get("step", 0),
+        )
+
+    def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
+        self._values = values_of(self.script)
+        self.batches.append(rows)
+        self._pass("the backward pass", is_in_step=True)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if optimizer is not self.script.get("second", self.script["optimizer"]):
+            return
+        local, number = self.script["local"], len([*Path().glob("struck-*")])
+        # Without a fixed delay, a replica would use up the whole job while its peers connect or hang.
+        time.sleep(min(0.03 * max(local._round.since - 2 * local._interval, 0), 1))
+        members, is_whole = local.last_round.members, len(local._peers.members()) == self.spec.replicas
+        is_unsaved = any(fault.hits_all for fault in self._faults[number : number + 1]) and not any(
+            Path().glob("checkpoints/step-*/manifest.json")
+        )
+        if len(members) == self.spec.replicas and is_unsaved:
+            time.sleep(0.05)
+        elif len(members) == self.spec.replicas or (members and not is_whole):
+            self.follow_plan(local.last_round.inner_steps, members)
+
+
+def _wrap(owner: type, name: str, *, before: Callable = bool, after: Callable = bool) -> None:
+    """Call two functions with the object, before and after each call of its method."""
+    method = getattr(owner, name)
+
+    def call(this: object, *arguments: object, **options: object) -> None:
+        before(this)
+        method(this, *arguments, **options)
+        after(this)
+
+    setattr(owner, name, call)
+
+
+def values_of(script: dict) -> dict[str, list[float]]:
+    """Return the rates and counters of a script for local training."""
+    found = {"rate": [script["optimizer"].param_groups[0]["lr"]]}
+    if "outers" in script:
+        found["outer rates"] = [outer.param_groups[0]["lr"] for outer in script["outers"]]
+    if "smoothing" in script:
+        found["smoothing"] = [script["smoothing"].value]
+    if progress := script.get("progress"):
+        found |= {
+            "counter": [progress["step"]],
+            "marks": [*progress["marks"]],
+            "total": progress["total"].tolist(),
+        }
+    return found
+
+
+def fingerprint_of(script: dict, part_of: Callable[[torch.Tensor], torch.Tensor]) -> float:
+    """Return a number that identifies the state of the inner optimizer."""
+    state = script["optimizer"].state.get(script["net"].first.weight, {})
+    return sum(part_of(one).abs().sum().item() for one in state.values() if one is not None and one.dim())
 
 
 def _is_second(optimizer: torch.optim.Optimizer) -> bool:
@@ -335,6 +428,10 @@ def main() -> None:
     os.chdir(order["folder"])
     # gloo's I/O thread spins if it preempts the script, which wastes most of a busy machine's time.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    if "GENERATED_BUG" in os.environ:
+        from tests.generated.local_bugs import plant
+
+        plant(os.environ["GENERATED_BUG"])
     kind = Replica if order["spec"]["local"] == "none" else LocalReplica
     (kind if "replica" in order else Oracle)(order).run()
 

@@ -25,6 +25,8 @@ from tests.runtime import warm
 
 PATIENCE_S = float(os.environ.get("GENERATED_PATIENCE", 100))
 """A job hangs if none of its processes records anything for this long."""
+HANG_S = 4
+"""The `timeout` of a job in which a script hangs."""
 _OWN = (
     "tests.generated.host",
     "torchdata.stateful_dataloader",
@@ -190,6 +192,11 @@ class Job(_Processes):
         spec = self.spec
         self._settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "generated"}
         self._settings |= {"EXPECTED_REPLICAS": spec.replicas, **JOINS[spec.join]}
+        kinds = {fault.kind for fault in spec.faults}
+        if "late start" in kinds:
+            self._settings["EXPECTED_REPLICAS"] -= 1
+        if "hang" in kinds:
+            self._settings |= {"TIMEOUT": HANG_S, "HANG_GRACE": 10 * PATIENCE_S}
         if spec.waits:
             self._settings["MIN_REPLICAS"] = spec.replicas
         if spec.checkpoint_every:
@@ -257,6 +264,11 @@ class Job(_Processes):
         victims = [*self._replicas] if fault.hits_all else [fault.victim]
         others = [index for index in self._replicas if index not in victims]
         ranks = [process for index in victims for process in self._replicas[index]]
+        if fault.kind in ("hang", "late start"):
+            self._wait_until_due(number, others)
+            for name in ("signalled", "ready", "back"):
+                (self.folder / f"{name}-{number}").touch()
+            return
         how = {"freeze": signal.SIGSTOP, "sigterm": signal.SIGTERM, "preemption": signal.SIGTERM}
         for process in ranks:
             process.send(how.get(fault.kind, signal.SIGKILL))
@@ -270,10 +282,7 @@ class Job(_Processes):
         # The victim's host is replaced, unless no other host would have a snapshot.
         if fault.kind == "total loss" and self.spec.replicas > 1:
             shutil.rmtree(self.folder / f"snapshots-{fault.victim}", ignore_errors=True)
-        due = self.folder / f"due-{number}"
-        while not (self.spec.waits or due.exists() or all(map(self._has_exited, others))):
-            self._check_exits(others)
-            self._pause(f"hang: the survivors make no progress after a {fault.kind}")
+        self._wait_until_due(number, others)
         if fault.kind == "freeze":
             for process in ranks:
                 process.send(signal.SIGCONT)
@@ -281,6 +290,12 @@ class Job(_Processes):
         else:
             self._replicas |= {index: self._start(index, after=number) for index in victims}
         (self.folder / f"back-{number}").touch()
+
+    def _wait_until_due(self, number: int, others: list[int]) -> None:
+        due = self.folder / f"due-{number}"
+        while not (self.spec.waits or due.exists() or all(map(self._has_exited, others))):
+            self._check_exits(others)
+            self._pause(f"hang: the survivors make no progress after a {self.spec.faults[number].kind}")
 
     def _has_heeded_sigterm(self, index: int) -> bool:
         return all(process.child.poll() in (0, 143, -signal.SIGTERM) for process in self._replicas[index])

@@ -90,7 +90,7 @@ def _survived(job: Job) -> tuple[str, ...]:
     found = []
     for note in (note for process in job.processes for note in process.notes("fault")):
         kind = job.spec.faults[note["number"]].kind
-        start = -1 if kind in ("error", "freeze") else note["number"]
+        start = -1 if kind in ("error", "freeze", "hang", "late start") else note["number"]
         if any(time > note["time"] and after >= start for time, after in together):
             found.append(kind)
     return tuple(found)

@@ -24,6 +24,8 @@ JOINS = {
     "copy": {"REHEARSE": 0, "COPY_AHEAD": 1, "DIGEST_EVERY": 2},
 }
 """The settings of each way of joining."""
+PHASES = ("snapshot", "meeting", "all-reduce", "vote", "outer step", "merge")
+"""The phases of a round of local training."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +34,8 @@ class Fault:
 
     kind: str
     """One replica gets an "error" in a step, or a "kill", "sigterm" or "freeze". All replicas are killed in
-    a "total loss", and get SIGTERM in a "preemption"."""
+    a "total loss", and get SIGTERM in a "preemption". In local training, a script may also "hang" until its
+    peers have trained without it, and the first fault may be a "late start"."""
     step: int
     """How many steps are committed before the fault."""
     delay: int = 0
@@ -40,6 +43,8 @@ class Fault:
     victim: int = 0
     absence: int = 1
     """How many steps the others take before the victim returns, if they may train without it."""
+    phase: str = ""
+    """One of `PHASES`, if only the start of that phase counts as a point."""
 
     @property
     def hits_all(self) -> bool:
@@ -72,7 +77,8 @@ class Spec:
     """The last layer's own optimizer steps "together" with the first, or in "turns" after its own pass."""
     scaler: bool = False
     scheduler: str = "none"
-    """Also per "step", per "epoch", on a "plateau", or a rate set by hand from the "count" or the "index"."""
+    """Also per "step", per "epoch", on a "plateau", or a rate set by hand from the "count" or the "index".
+    In local training, ftkit steps it per "step", or the script does at an iteration's "head" or "tail"."""
     scales_rate: bool = False
     """Whether the learning rate grows with the world size."""
     clips: bool = False
@@ -103,6 +109,22 @@ class Spec:
     shards: bool = False
     local: str = "none"
     """The class for local training: "DiLoCo" or "LocalSGD"."""
+    by_hand: bool = False
+    """Whether a script for local training prepares no loader, and accumulates by itself. Only such a script
+    may have the next eight features."""
+    fragments: str = "one"
+    """Also two, which are a list of "modules" or equal "parts"."""
+    delay: int | None = 0
+    alpha: float = 0.0
+    drops_overlap: bool = False
+    """Whether a merge drops the updates since the snapshot, as in the Streaming DiLoCo paper."""
+    outer: str = "default"
+    """Also the outer optimizer of the "paper", or one of those "per fragment"."""
+    outer_scheduler: bool = False
+    state: str = "none"
+    """The script registers its model and "optimizer", or also its counters, as "objects" or "callbacks"."""
+    counts_first: bool = False
+    """Whether the script counts an iteration at its head instead of its tail."""
     join: str = "default"
     waits: bool = False
     """Whether `min_replicas` makes the survivors wait for an absent replica."""
@@ -161,6 +183,10 @@ class Spec:
         return math.ceil(self.batches / self.accumulate)
 
     @property
+    def sync_every(self) -> int:
+        return 4 if self.by_hand else 2
+
+    @property
     def has_default_settings(self) -> bool:
         return self.join == "default" and not self.waits
 
@@ -182,24 +208,26 @@ def objections(spec: Spec) -> list[str]:
     kinds = {fault.kind for fault in spec.faults}
     has_state = spec.values or spec.ema or spec.objects or work
     has_two, is_local = spec.second_optimizer != "none", spec.local != "none"
-    reasons = {
+    reasons = _against_local_options(spec) | {
         "the adapters offer no local training": is_local and spec.front != "plain",
         "local training has no loop over epochs or steps": is_local
         and (
             work
             or spec.planned_epochs
             or spec.renews_loader
-            or spec.loader == "none"
-            or spec.scheduler not in ("none", "step")
+            or ((spec.loader == "none" or spec.scheduler not in ("none", "step")) and not spec.by_hand)
         ),
         "in local training, this state is each replica's own, so it has no oracle": is_local
-        and (has_state or spec.buffers != "none"),
+        and (
+            spec.values or spec.ema or work or (spec.objects and not spec.by_hand) or spec.buffers != "none"
+        ),
         "an inner step has no vote that an error could fail": is_local and "error" in kinds,
         "the template for local training lacks this": is_local
         and (spec.own_resume or spec.logger != "none" or spec.second_optimizer == "turns"),
         "a loop that draws its own batches is plain, seeds each step, and has no loader or epochs": (
             spec.loader == "none"
             and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank")
+            and not spec.by_hand
         ),
         "the template for shares is a plain loop over equal shares of torch's loaders": spec.divides
         and (
@@ -239,7 +267,7 @@ def objections(spec: Spec) -> list[str]:
         "the oracle needs whole batches where they are dealt out": spec.is_dealt
         and spec.samples % (spec.world * BATCH),
         "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
-        and not (spec.has_fixed_epochs or (spec.planned_epochs and spec.waits)),
+        and not (spec.has_fixed_epochs or spec.by_hand or (spec.planned_epochs and spec.waits)),
         "Lightning repeats a step without the hooks between its batches": spec.front == "lightning"
         and spec.objects
         and spec.accumulate > 1,
@@ -302,14 +330,16 @@ def objections(spec: Spec) -> list[str]:
         and spec.second_optimizer != "none"
         and (spec.buffers == "counter" or (spec.buffers == "batchnorm" and validates)),
         "FSDP2's ranks need one seed, and would draw the same batches": spec.shards
-        and (spec.loader, spec.seeding) == ("none", "none"),
+        and (spec.loader, spec.seeding, spec.by_hand) == ("none", "none", False),
         "DDP's ranks would round differently": spec.optimizer == "rounding"
         and (spec.seeding != "common" or spec.loader == "none"),
         "DDP's ranks would shrink or average different weights": spec.seeding == "none"
         and spec.ema
         and not has_loop,
-        "the oracle cannot repeat a step of two out of three replicas": spec.replicas > 2 and not spec.waits,
-        "a frozen replica only delays a job that waits for it": "freeze" in kinds and spec.waits,
+        "the oracle cannot repeat a step of two out of three replicas": spec.replicas > 2
+        and not (spec.waits or is_local),
+        "a frozen replica only delays a job that waits for it": kinds & {"freeze", "hang", "late start"}
+        and spec.waits,
         "a job needs checkpoints to survive the loss of all replicas": not (
             spec.checkpoint_every or spec.snapshots or spec.own_resume
         )
@@ -318,6 +348,32 @@ def objections(spec: Spec) -> list[str]:
         "an epoch needs two steps": spec.steps_per_epoch < 2,
     }
     return [reason for reason, applies in reasons.items() if applies]
+
+
+def _against_local_options(spec: Spec) -> dict[str, object]:
+    """Return the reasons that concern `by_hand` and its features, each with whether it applies."""
+    of_diloco = spec.fragments, spec.delay, spec.alpha, spec.drops_overlap, spec.outer
+    has_options = of_diloco != ("one", 0, 0, False, "default")
+    needs_counter = spec.scheduler in ("head", "tail", "count") or spec.objects
+    needs_counter = needs_counter or spec.outer_scheduler or spec.counts_first
+    has_fault = any(fault.phase or fault.kind in ("hang", "late start") for fault in spec.faults)
+    has_feature = has_options or has_fault or spec.state != "none" or spec.scheduler in ("head", "tail")
+    return {
+        "this feature needs local training by hand": not spec.by_hand
+        and (has_feature or spec.outer_scheduler or spec.counts_first),
+        "only local training is done by hand": spec.by_hand and spec.local == "none",
+        "LocalSGD has none of DiLoCo's options": spec.local == "LocalSGD" and has_options,
+        "a list of outer optimizers needs a list of modules": spec.outer == "per fragment"
+        and spec.fragments != "modules",
+        "an outer scheduler needs the script's outer optimizer": spec.outer_scheduler
+        and spec.outer == "default",
+        "the script must register what it advances": spec.by_hand
+        and needs_counter
+        and spec.state not in ("objects", "callbacks"),
+        "the template accumulates only with the script's own loaders": spec.by_hand
+        and (spec.loader, spec.accumulate > 1) == ("ftkit", True),
+        "a late start is the first fault": any(fault.kind == "late start" for fault in spec.faults[1:]),
+    }
 
 
 def draw(seed: int) -> Spec:

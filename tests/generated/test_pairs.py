@@ -75,7 +75,9 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
     assert held == set(pairs.PAIRS) - pairs.inexpressible().keys()
     assert set(pairs.missing({spec: passed(spec) for spec in array})) == pairs.REFUSALS.keys()
     fixed = {field.name for field in fields(Spec) if len({getattr(spec, field.name) for spec in array}) == 1}
-    assert fixed == {"augments", "noisy", "device", "pin_memory", "autocast", "fused"}
+    of_local_pairs = {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
+    of_local_pairs |= {"state", "counts_first"}
+    assert fixed - of_local_pairs == {"augments", "noisy", "device", "pin_memory", "autocast", "fused"}
     for spec in array:
         assert not objection(spec)
         compile(render.port(spec), "port", "exec")
