@@ -126,7 +126,6 @@ class Batches(LoaderProxy):
             divided=divided,
             is_split=not is_plain if is_split is None else is_split,
         )
-        self._division = self._epochs.division
         self._loader = self._epochs.loader
         if self._epochs.lanes and manager.settings.planned_epochs:
             logger.warning(_UNPLANNED, name)
@@ -158,13 +157,13 @@ class Batches(LoaderProxy):
     def __len__(self) -> int:
         """Return the number of steps of an epoch with the planned number of replicas."""
         length = self._epochs.num_steps()
-        self._division.note_length()
+        self._epochs.policy.note_length()
         return length
 
     @property
     def has_shares(self) -> bool:
         """Whether the script has divided the data, so that each rank trains on all batches of its loader."""
-        return self._division.has_shares
+        return self._epochs.division.has_shares
 
     def _describe_left(self) -> str:
         return self._epochs.describe_left(self._planned) if self._planned else ""
@@ -327,7 +326,7 @@ class Batches(LoaderProxy):
             batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
         self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
         if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
-            self._division.refuse_repeats(batch)
+            self._epochs.policy.refuse_repeats(batch)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and is_shared and (is_stream or self._is_plain):
             first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)

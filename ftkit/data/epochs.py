@@ -15,6 +15,7 @@ import msgspec
 
 from ftkit.data import sharding
 from ftkit.data.checks.division import Division
+from ftkit.data.checks.division_policy import DivisionPolicy
 from ftkit.data.checks.order_check import OrderCheck
 from ftkit.data.checks.stream_check import StreamCheck
 from ftkit.data.counters import Counters
@@ -70,9 +71,10 @@ class Epochs(Feature):
         self._check = StreamCheck(manager, name)
         self._counters = Counters()
         self.division = Division(
-            manager, dealer, loader, is_plain=is_plain, is_split=is_split, declared=divided
+            manager, dealer.num_ranks, loader, is_plain=is_plain, is_split=is_split, declared=divided
         )
-        self._order_check = OrderCheck(manager, dealer, self.division.refuse_parts)
+        self.policy = DivisionPolicy(manager, dealer, self.division)
+        self._order_check = OrderCheck(manager, dealer, self.policy.refuse_parts)
         self._shares = Shares(self.division, dealer)
         self._is_measured = False
         if not (is_plain and self._runtime.joined):  # A later loader may serve for one rank's evaluation.
@@ -260,14 +262,14 @@ class Epochs(Feature):
             self._follow_verdict()
         start = self._ledger.head
         if self.source.is_shared and not self._runtime.current_step():
-            self.division.check_split()
+            self.policy.check_split()
         if self.source.follows_first and not start.within.position and self._dealer.is_new("order", start):
             self._agree_on_order(start)
         if self.division.verdict is None and self._dealer.is_new("division", Place()):
             epoch, _ = self.read(self._dealer.num_ranks)
             self.division.judge_first(epoch, self._ledger.head.within.position)
             self._follow_verdict()
-        self.division.check()
+        self.policy.check()
 
     def read(self, count: int) -> tuple[Epoch, int | None]:
         """Make the next `count` batches available. Return their epoch, and its length if that is known."""
@@ -290,7 +292,7 @@ class Epochs(Feature):
             self._shares.collect(self.state_dict())
         elif self.source.is_shared and not self.lanes:
             total = epoch.length(0) if epoch and number < place.epoch else None
-            self.division.watch(epoch.fingerprint if epoch else {}, total)
+            self.policy.watch(epoch.fingerprint if epoch else {}, total)
 
     def evaluate(self) -> Iterator[Any]:
         """Iterate over the batches of all ranks, or over this rank's share."""
@@ -454,7 +456,7 @@ class Epochs(Feature):
                 self.lanes.name_waiting(self._name, has_ended=False)
         if place != self._accounted:
             if self._accounted == Place():
-                self.division.announce(self.num_steps, is_dealt=self.source.is_shared)
+                self.policy.announce(self.num_steps, is_dealt=self.source.is_shared)
             self._accounted = place
             self._advance(place)
         self._dealer.iterations.enlist(self._end_iteration)

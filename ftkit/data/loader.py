@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
 from ftkit.data.allocator import SampleAllocator
-from ftkit.data.checks.division import refuse_shares, tell
+from ftkit.data.checks.division_policy import refuse_shares, tell
 from ftkit.data.counting import announce
 from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher

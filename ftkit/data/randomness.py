@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftkit.runtime.state.generators import RandomGenerator
 from ftkit.runtime.state.hidden import attributes_of, report
 
 GLOBAL = ("torch", "python", "numpy", "cuda")
@@ -57,8 +58,8 @@ class Randomness:
         seeds = ("seed", "initial_seed", *["epoch"] * with_epoch)
         self._sources: dict[str, Any] = {
             "torch": torch.default_generator,
-            "python": random,
-            "numpy": np.random,
+            "python": getattr(random.getstate, "__self__", random),
+            "numpy": getattr(np.random.get_state, "__self__", np.random),
         }
         if (default := default_generator()) is not torch.default_generator:
             self._sources["cuda"] = default
@@ -77,29 +78,16 @@ class Randomness:
     def get(self) -> States:
         """Return a dict with the current state of each random generator and the value of each seed."""
         states: States = {name: getattr(*seed) for name, seed in self._seeds.items()}
-        for name, source in self._sources.items():
-            if name == "python":
-                states[name] = source.getstate()
-            elif name == "numpy" and not isinstance(source.get_bit_generator(), np.random.MT19937):
-                states[name] = json.loads(
-                    json.dumps(source.get_state(legacy=False), default=np.ndarray.tolist)
-                )
-            elif name == "numpy":
-                kind, key, *rest = source.get_state()
-                states[name] = (kind, key.tolist(), *rest)
-            else:
-                states[name] = source.get_state()
-        return states
+        states |= {name: RandomGenerator(source).get() for name, source in self._sources.items()}
+        return states | {"numpy": _stored(states["numpy"])}
 
     def set(self, states: Mapping[str, Any]) -> None:
         """Restore the random generators and seeds that `states` names, and leave the others unchanged."""
         for name, state in states.items():
             if name in self._seeds:
                 setattr(*self._seeds[name], state)
-            elif name == "python":
-                random.setstate((state[0], tuple(state[1]), state[2]))
             elif name in self._sources:
-                self._sources[name].set_state(tuple(state) if isinstance(state, list) else state)
+                RandomGenerator(self._sources[name]).set(tuple(state) if isinstance(state, list) else state)
 
     @contextmanager
     def using(self, states: States) -> Iterator[None]:
@@ -115,6 +103,13 @@ class Randomness:
             inside = self.get()
             states.update({name: inside[name] for name in states if name in inside})
             self.set(outside)
+
+
+def _stored(state: dict[str, Any]) -> Any:
+    """Return the state of NumPy's global generator in the form that checkpoints hold."""
+    if (kind := state["bit_generator"]) != "MT19937":
+        return json.loads(json.dumps(state, default=np.ndarray.tolist))
+    return kind, state["state"]["key"].tolist(), state["state"]["pos"], state["has_gauss"], state["gauss"]
 
 
 def changed(before: States, after: States) -> set[str]:

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ftkit.data.checks.division import Division
-from ftkit.data.checks.verdict import Kind, Verdict
+from ftkit.data.checks.verdict import Kind
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.ledger import Place
@@ -101,10 +101,7 @@ class Shares:
     def load(self, state: dict[str, Any], own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return a received state as this rank must load it. `own` returns this rank's present state."""
         division, states = self._division, state.get("shares", [])
-        if division.verdict is None and state.get("is_common"):
-            division.verdict = Verdict(Kind.COMMON, "")
-        elif division.verdict is None and states:
-            division.verdict = Verdict(Kind.SHARES, "as at the checkpoint")
+        division.adopt(is_common=bool(state.get("is_common")), has_shares=bool(states))
         if not (states or division.has_shares):
             return state
         state = {**state, "next_batch": None}

@@ -38,16 +38,21 @@ class Computed:
         return index + self.rank * self.stride
 
 
-PARTS = {
+SLICES = {
     "view": lambda rank: DataLoader(DATA[rank::2], 4),
     "subset": lambda rank: DataLoader(Subset(DATA, range(rank, 48, 2)), 4),
-    "uneven list": lambda rank: DataLoader([*range(rank, 49, 2)], 4),
     "with a sampler": lambda rank: DataLoader(DATA[rank::2], 4, sampler=DistributedSampler(range(24), 1, 0)),
-    "computed": lambda rank: DataLoader(Computed(rank, 24), 4),
-    "stream": lambda rank: DataLoader(Numbers(range(rank, 48, 2)), 4),
     "ftkit's loader": lambda rank: lambda manager: ftkit.DataLoader(manager, DATA[rank::2], 4),
 }
+"""Under different seeds, these look like the result of `randn` or `random_split`."""
+PARTS = SLICES | {
+    "uneven list": lambda rank: DataLoader([*range(rank, 49, 2)], 4),
+    "computed": lambda rank: DataLoader(Computed(rank, 24), 4),
+    "stream": lambda rank: DataLoader(Numbers(range(rank, 48, 2)), 4),
+}
 OPEN = {
+    "view": SLICES["view"],
+    "subset": SLICES["subset"],
     "random tensor": lambda _: DataLoader(torch.tensor([random.Random().random() for _ in range(24)]), 4),
     "random stream": lambda _: DataLoader(Numbers(range(24), noise=0.5), 4),
     "generator": lambda rank: iter(DATA[rank::2].split(4)),
@@ -60,7 +65,10 @@ RIGHT = {
 
 
 @pytest.mark.parametrize("name", PARTS)
-def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(replicas, name):
+def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(replicas, monkeypatch, name):
+    if name in SLICES:
+        monkeypatch.setattr(torch, "initial_seed", int)
+
     def run(manager, rank):
         script = Script(PARTS[name](rank), manager=manager)
         with pytest.raises(ConfigError, match=r"already divided .*the replicas read different samples"):

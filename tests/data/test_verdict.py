@@ -87,6 +87,28 @@ def test_an_iterator_is_a_share_only_if_no_sample_is_on_two_ranks(other, kind):
     assert judge_once([Reading(probe.fields_of([batch])) for batch in ([1, 2, 3], other)]).kind is kind
 
 
+class Picture:
+    def __init__(self, value):
+        self.pixels = np.full((2, 2), value)
+
+    @property
+    def __array_interface__(self):
+        return self.pixels.__array_interface__
+
+
+@pytest.mark.parametrize(
+    "batch",
+    [
+        lambda x: torch.tensor([[0.0] * 999 + [x]], dtype=torch.bfloat16),
+        lambda x: (torch.eye(2).to_sparse(), {"label": np.int64(x)}),
+        lambda x: np.array([{"text": f"a{x}"}, None]),
+        lambda x: [Picture(x), "name"],
+    ],
+)
+def test_a_reading_shows_one_changed_value_in_any_kind_of_batch(batch):
+    assert probe.fields_of([batch(1)]) == probe.fields_of([batch(1)]) != probe.fields_of([batch(2)])
+
+
 class Changing(IterableDataset):
     passes = 0
 
@@ -136,24 +158,39 @@ class Calling(IterableDataset):
         return iter(self.function())
 
 
-def test_a_reading_leaves_global_and_nonlocal_variables_as_they_were():
-    calls, seen = 0, []
+def test_a_reading_leaves_the_objects_in_outer_variables_as_they_were():
+    seen = []
 
     class Stream(IterableDataset):
         def __iter__(self):
-            global PASSES
-            nonlocal calls
-            PASSES += 1
-            calls += 1
-            seen.append(calls)
+            seen.append(1)
             SHUFFLER.shuffle(ORDER)
             return iter(ORDER)
 
     loader = DataLoader(Stream(), 4)
     assert undo.can_repeat(loader)
     assert probe.read(loader, is_seeded=True).fields
-    assert (PASSES, calls, seen, ORDER) == (0, 0, [], [*range(SIZE)])
+    assert (seen, ORDER) == ([], [*range(SIZE)])
     assert SHUFFLER.getstate() == random.Random(0).getstate()
+
+
+def test_a_stream_or_a_sampler_that_assigns_an_outer_variable_is_not_read_for_a_trial():
+    calls = 0
+
+    def count_passes():
+        global PASSES
+        PASSES += 1
+        return ORDER
+
+    def count_calls():
+        nonlocal calls
+        calls += 1
+        return ORDER
+
+    for function in (count_passes, count_calls):
+        assert not undo.can_repeat(DataLoader(Calling(function)))
+        assert not undo.can_repeat(DataLoader(range(SIZE), sampler=Calling(function)))
+    assert undo.can_repeat(DataLoader(Calling(lambda: range(PASSES, SIZE + calls))))
 
 
 def test_an_iterator_in_an_outer_variable_is_not_read_for_a_trial():

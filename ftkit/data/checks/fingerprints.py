@@ -7,7 +7,7 @@ compared on its own, value by value. Labels, or tokens of which only some are ma
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice, permutations
 from operator import eq
@@ -52,13 +52,21 @@ def record(fingerprint: Fingerprint, position: int, batch: object, samples: obje
         del fingerprint[min(fingerprint)]
 
 
+def _spread(value: Any, most: int) -> Any:
+    if not isinstance(value, torch.Tensor | np.ndarray | np.generic):
+        return value
+    flat = value.reshape(-1)
+    return flat[:: len(flat) // most | 1].tolist()  # An odd stride reaches all columns.
+
+
 def sampled_fields(
-    value: Any, name: str, depth: int, most: int = _VALUES
+    value: Any, name: str, depth: int, most: int = _VALUES, take: Callable[[Any, int], Any] = _spread
 ) -> Iterator[tuple[str, list[object]]]:
-    """Yield the name of each field of a batch, with up to `most` of its values."""
-    if isinstance(value, torch.Tensor | np.ndarray | np.generic):
-        flat = value.reshape(-1)
-        value = flat[:: len(flat) // most | 1].tolist()  # An odd stride reaches all columns.
+    """Yield the name of each field of a batch, with up to `most` of its values.
+
+    `take(value, most)` turns an array into a list of such values, and returns anything else as it is.
+    """
+    value = take(value, most)
     items = value[:most] if isinstance(value, list | tuple) else [value]
     if items and all(isinstance(item, int | float | complex | str | bytes | np.generic) for item in items):
         yield name, [item.item() if isinstance(item, np.generic) else item for item in items]
@@ -66,7 +74,7 @@ def sampled_fields(
         parts = dict(enumerate(items)) if isinstance(value, list | tuple) else value
         parts = parts if isinstance(parts, Mapping) else getattr(value, "__dict__", {})
         for key in sorted(parts, key=str):
-            yield from sampled_fields(parts[key], f"{name}[{key!r}]", depth - 1, most)
+            yield from sampled_fields(parts[key], f"{name}[{key!r}]", depth - 1, most, take)
 
 
 def differing_parts(scores: Mapping[str, float]) -> list[str]:

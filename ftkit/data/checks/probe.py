@@ -7,7 +7,7 @@ import heapq
 import logging
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from ftkit.data import sharding
+from ftkit.data.checks.fingerprints import sampled_fields
 from ftkit.data.checks.undo import undone
 from ftkit.data.checks.verdict import Reading
 from ftkit.data.positions import parts_of
@@ -130,28 +131,23 @@ def fields_of(batches: Iterable[Any]) -> dict[str, list[int]]:
     """Return a hash of the first rows of these batches, for each of their fields."""
     found: dict[str, list[int]] = {}
     for batch in batches:
-        for name, row in _rows(batch, "batch", _DEPTH):
-            found.setdefault(name, []).append(zlib.crc32(row))
+        for name, rows in sampled_fields(batch, "batch", _DEPTH, _ROWS, _rows):
+            found.setdefault(name, []).extend(map(_hash, rows))
     return found
 
 
-def _rows(value: Any, name: str, depth: int) -> Iterator[tuple[str, bytes]]:
+def _rows(value: Any, most: int) -> Any:
+    """Return the bytes of a picture or of an array's first rows, and any other value as it is."""
     if isinstance(value, torch.Tensor):
         with suppress(RuntimeError, TypeError):  # Sparse and nested tensors have no plain rows.
-            plain = value.float() if value.dtype is torch.bfloat16 else value
-            yield from _rows(plain.numpy(force=True), name, depth)
-    elif isinstance(value, np.ndarray) and not value.dtype.hasobject:
-        yield from ((name, row.tobytes()) for row in np.atleast_1d(value)[:_ROWS])
-    elif isinstance(value, str):  # Nodes may keep the same file in different folders.
-        yield name, ascii(value.rpartition("/")[2] if value.startswith("/") else value).encode()
-    elif isinstance(value, int | float | bytes | np.generic):
-        yield name, ascii(value).encode()
-    elif depth and isinstance(value, list | tuple | np.ndarray):
-        for at, item in enumerate(value[:_ROWS]):
-            yield from _rows(item, name if np.isscalar(item) else f"{name}[{at}]", depth - 1)
-    elif hasattr(type(value), "__array_interface__"):
-        yield name, np.asarray(value).tobytes()
-    elif depth:
-        parts = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-        for key in sorted(parts, key=str):
-            yield from _rows(parts[key], f"{name}[{key!r}]", depth - 1)
+            value = (value.float() if value.dtype is torch.bfloat16 else value).numpy(force=True)
+    if isinstance(value, np.ndarray):
+        return [row if value.dtype.hasobject else row.tobytes() for row in np.atleast_1d(value)[:most]]
+    is_picture = hasattr(type(value), "__array_interface__") and not isinstance(value, np.generic)
+    return np.asarray(value).tobytes() if is_picture else value
+
+
+def _hash(row: object) -> int:
+    if isinstance(row, str) and row.startswith("/"):  # Nodes may keep the same file in different folders.
+        row = row.rpartition("/")[2]
+    return zlib.crc32(row if isinstance(row, bytes) else ascii(row).encode())

@@ -32,9 +32,9 @@ T = TypeVar("T")
 
 EVIDENCE = "the replicas read different samples"
 _MAY_BE_DIVIDED = AboutResult(
-    "the replicas may have different samples in %s. That is harmless if they are drawn at random. If the "
-    "script chooses them by replica, they are DIVIDED TWICE, and each replica trains on 1/%d of its own. "
-    "Give each replica all data (docs/data.md#who-divides-the-data)"
+    "the replicas may have different samples in %s. If the script chooses them by replica, they are DIVIDED "
+    "TWICE, and each replica trains on 1/%d of its own, so give each replica all data. If they are drawn at "
+    "random, that is harmless, and divided=False in ftkit.prepare says so (docs/data.md#who-divides-the-data)"
 )
 
 
@@ -60,7 +60,7 @@ def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: boo
     if all(of_all(is_indexed or can_repeat(loader), bool)):
         read = probe.read_dataset if is_indexed else probe.read
         kind = judge_replicas(*(of_all(read(loader, is_seeded=True), Reading) for _ in range(2)))
-    if len({*of_all(torch.initial_seed(), int)}) > 1 and all(of_all(_may_be_drawn(loader, number), bool)):
+    if len({*of_all(torch.initial_seed(), int)}) > 1 and all(of_all(_may_be_drawn(loader), bool)):
         kind = Kind.UNKNOWN if kind is Kind.SHARES else kind
     if kind is Kind.UNKNOWN and not manager.settings.group_rank:
         logger.warning(_MAY_BE_DIVIDED, label, number)
@@ -73,17 +73,7 @@ def _outline(dataset: Any) -> str:
     return ascii(probe.fields_of([len(dataset), scalars, *samples_at(dataset, [0, len(dataset) - 1])]))
 
 
-def _may_be_drawn(loader: Any, num_replicas: int) -> bool:
-    """Return whether the data has arrays or subsets but no slice, as after `randn` or `random_split`.
-
-    A slice is a subset or a view with about one replica's part of the whole.
-    """
-    fractions = []
-    for _, part in walk({"": getattr(loader, "dataset", loader)}):
-        if isinstance(part, Subset):
-            fractions.append(len(part) / (length_of(part.dataset) or 1))
-        elif type(part) is torch.Tensor and part.layout is torch.strided:
-            fractions.append(part.nbytes / (part.untyped_storage().nbytes() or 1))
-        elif type(part) is np.ndarray:
-            fractions.append(part.nbytes / (getattr(part.base, "nbytes", part.nbytes) or 1))
-    return bool(fractions) and not any(0.6 < fraction * num_replicas < 1.2 for fraction in fractions)
+def _may_be_drawn(loader: Any) -> bool:
+    """Return whether the data has arrays or subsets, as after `randn` or `random_split`."""
+    parts = walk({"": getattr(loader, "dataset", loader)})
+    return any(isinstance(part, Subset) or type(part) in (torch.Tensor, np.ndarray) for _, part in parts)

@@ -1,8 +1,8 @@
 """Undo a trial reading of a loader, and recognize the loaders for which that is impossible.
 
-A reading may change the loader's objects, and the variables that their functions use. Effects on files and on
-other processes stay. The variables of installed packages are never rewritten, so a stream or a sampler that
-may keep its position in them is not read for a trial.
+A reading may change the loader's objects, and those that the script's functions use. Effects on files and on
+other processes stay. No variable is ever rewritten, so a stream or a sampler is not read for a trial if its
+functions assign outer variables. Only their bytecode tells such a counter from a constant.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import logging
 import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -114,13 +114,14 @@ def _cannot_copy(value: Any) -> bool:
     )
 
 
-def _has_installed_state(part: Any) -> bool:
-    """Return whether this is an installed function that assigns outer variables, or may change them."""
-    if not _is_foreign(part) or _is_of_script(part):
+def _has_outer_state(part: Any) -> bool:
+    """Return whether this function assigns outer variables, or may change an installed package's objects."""
+    if not _is_foreign(part):
         return False
     code = part.__code__
-    assigned = {*_names(code, "STORE_GLOBAL"), *(_cells(part).keys() & _names(code, "STORE_DEREF"))}
-    return bool(assigned) or not all(isinstance(one, _CONSTANT) for _, one in _held(part, _is_foreign))
+    if {*_names(code, "STORE_GLOBAL"), *(_cells(part).keys() & _names(code, "STORE_DEREF"))}:
+        return True
+    return not (_is_of_script(part) or all(isinstance(one, _CONSTANT) for _, one in _held(part, _is_foreign)))
 
 
 def can_repeat(loader: Any) -> bool:
@@ -134,7 +135,7 @@ def can_repeat(loader: Any) -> bool:
         type(part).__module__ in _RUNNING
         or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
         or any(one is not indexed and _cannot_copy(one) for one in _changeable(part))
-        or _has_installed_state(part)
+        or _has_outer_state(part)
         for _, part in walk({"": stream}, lambda one: () if one is indexed else _held(one, _is_foreign))
     )
 
@@ -150,23 +151,12 @@ def undone(loader: Any) -> Iterator[list[RandomGenerator]]:
     before = Savepoint(on_host=True)
     for generator in generators:
         before.add(generator.get(), generator.set)
-    with ExitStack() as stack:
-        stack.callback(before.restore)
-        for value in (value for part in held for value in _changeable(part)):
-            if type(value) in (list, deque, dict, set):  # `add` would also copy the samples in it.
-                before.copies[id(value)] = value, copy.copy(value)
-            elif type(value) in _ARRAYS and not _cannot_copy(value):
-                before.add(value)
-        for function in filter(_is_of_script, held):
-            _keep_variables(function, stack)
+    for value in (value for part in held for value in _changeable(part)):
+        if type(value) in (list, deque, dict, set):  # `add` would also copy the samples in it.
+            before.copies[id(value)] = value, copy.copy(value)
+        elif type(value) in _ARRAYS and not _cannot_copy(value):
+            before.add(value)
+    try:
         yield generators
-
-
-def _keep_variables(function: FunctionType, stack: ExitStack) -> None:
-    """Let `stack` restore the global and nonlocal variables that a function assigns."""
-    scope, cells = function.__globals__, _cells(function)
-    assigned = scope.keys() & _names(function.__code__, "STORE_GLOBAL")
-    stack.callback(scope.update, {name: scope[name] for name in assigned})
-    for name in cells.keys() & _names(function.__code__, "STORE_DEREF"):
-        with suppress(ValueError):
-            stack.callback(setattr, cells[name], "cell_contents", cells[name].cell_contents)
+    finally:
+        before.restore()
