@@ -7,6 +7,7 @@ who takes part in a step. While the file `stall` exists, a joiner's stream stops
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import logging
 import os
@@ -143,7 +144,7 @@ def main():
         manager.register_state({"nosy": Nosy(inner)})
     scaler = ftkit.GradScaler(manager, args.device, init_scale=4.0, enabled="scaler" in habits)
     manager.on_event(lambda event: say(event=event.kind, **event.detail))
-    views = []
+    views, counter = [], itertools.count()
 
     def train(step):
         optimizer.zero_grad()
@@ -156,6 +157,8 @@ def main():
                 scaler.scale(net(step) / (1 + ("accumulates" in habits))).backward()
         say(event="passed", n=manager.num_participants())
         if "asks" in habits and stall.exists() and manager.num_participants() > 1:
+            manager.save_checkpoint()
+        if "saves-once" in habits and next(counter) == 2:
             manager.save_checkpoint()
         time.sleep(0.02)
         scaler.step(optimizer)

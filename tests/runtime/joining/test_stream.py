@@ -126,7 +126,7 @@ def test_the_heal_includes_the_moments_if_a_stream_could_be_noticed(site, habits
 
 @pytest.mark.parametrize("victim", ["a", pytest.param("z", marks=extended)])
 def test_the_survivors_of_a_death_during_the_stream_train_the_same_model(site, victim):
-    """The joiner is healed again if a source dies. The sources finish their step if the joiner dies."""
+    """If a source dies, the joiner is healed again, because it has only half of its moments."""
     members = train(site, names="ab") + stalled_joiner(site)
     site.wait(lambda: all(has_passed(member, 3) for member in members), "all passes", members)
     since = next(member for member in members if member.replica_id == victim).signal(signal.SIGKILL)
@@ -222,6 +222,19 @@ def test_a_stream_may_outlast_the_timeout_but_a_member_may_not(site):
     assert not any(member.events("abort") for member in (first, second, joiner))
     since = second.signal(signal.SIGSTOP)
     site.wait_together([first, joiner], since=since)
+    assert_like_plain_torch(end(site))
+
+
+@extended
+def test_what_ftkit_keeps_of_earlier_joins_and_saves_prevents_no_stream(site):
+    """A reference to a moment that outlived its use would silently make every later join slow."""
+    folders = {"checkpoint_dir": site.folder / "saved", "snapshot_dir": site.folder / "snapshots"}
+    members = train(site, "epochs", "saves-once", **folders, digest_every=3, rehearse=1, copy_ahead=1)
+    for name in "bc":
+        site.wait(lambda: members[-1].events("checkpoint"), "a checkpoint", members)
+        members += start(site, name, "--seed", 1, "epochs", "saves-once")
+        site.wait_together(members)
+        assert members[-1].events("streamed"), [member.stderr() for member in members]
     assert_like_plain_torch(end(site))
 
 
