@@ -31,6 +31,6 @@ def test_the_whole_trained_state_changes_and_the_joiner_compiles():
     words = "bench join --groups 2 --trained-mib 32 --layers 4 --compile-s 2 --trials 1 --json"
     found = json.loads(subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words.split()]))
     (row,) = found["rows"]
-    assert row["bytes_ahead"] + row["bytes_healed"] >= 32 * 2**20
+    assert row["bytes_ahead"] + row["bytes_healed"] + row["bytes_streamed"] >= 32 * 2**20
     assert row["rejoin_s"] > 2
     assert row["step_before_ms"] > found["period_ms"]

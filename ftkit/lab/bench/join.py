@@ -114,9 +114,9 @@ def _trial(
     longest_s = max(pause.seconds for pause in others if life.since < pause.until <= joined_at)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
     usual_s = median([pause.seconds for pause in others if pause.until > joined_at])
-    ahead, rehearsed, healed = (
+    ahead, rehearsed, healed, streamed = (
         [line.bytes for line in life.lines if line.kind == kind]
-        for kind in ("copied_ahead", "rehearsed", "healed")
+        for kind in ("copied_ahead", "rehearsed", "healed", "streamed")
     )
     ready = next(line.monotonic for line in life.lines if line.kind == "ready")
     trained = life.commits[0].bytes
@@ -139,6 +139,7 @@ def _trial(
         "extra_memory_percent": round(100 * max(0, extra) / (trained + frozen_mib * 2**20), 1),
         "bytes_ahead": sum(ahead),
         "bytes_healed": sum(healed[-1:]),
-        "moved_over_trained": round(sum(ahead + healed) / trained, 3),
+        "bytes_streamed": sum(streamed),
+        "moved_over_trained": round(sum(ahead + healed + streamed) / trained, 3),
         "rejoin_s": round(commits(job, victim, life.since, groups)[0] - life.since, 2),
     }

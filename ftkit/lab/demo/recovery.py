@@ -194,6 +194,7 @@ def _back(history: History, fault: Incident, others: Iterable[str]) -> Return | 
     zero = fault.at if fault.thawed_at is None else fault.thawed_at
     last = {e.kind: e for e in _between(history.lines(victim, "event"), fault.at, first.monotonic)}
     healing, healed = last.get("healing"), last.get("healed")
+    transfers = [last[kind] for kind in ("healed", "streamed") if kind in last]
     started = next((s for s in history.lines(victim, "start") if s.monotonic > fault.at), None)
     gaps = {r: _across(history.commits(r), first.epoch - 1) for r in others}
     return Return(
@@ -202,8 +203,8 @@ def _back(history: History, fault: Incident, others: Iterable[str]) -> Return | 
         healing_ms=_ms(zero, None if healing is None else healing.monotonic),
         healed_ms=_ms(zero, None if healed is None else healed.monotonic),
         first_commit_ms=round(1000 * (first.monotonic - zero), 1),
-        healed_bytes=0 if healed is None else healed.bytes,
-        heal_s=0.0 if healed is None else healed.seconds,
+        healed_bytes=sum(transfer.bytes for transfer in transfers),
+        heal_s=sum((transfer.seconds for transfer in transfers), 0.0),
         pause_ms={r: _pause_ms(history, r, *gap) for r, gap in gaps.items() if gap is not None},
     )
 

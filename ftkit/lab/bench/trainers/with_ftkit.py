@@ -15,7 +15,7 @@ from ftkit.lab.bench.trainers.base import Trainer, read_flags
 from ftkit.lab.journal import write
 from ftkit.runtime.telemetry import TimelineEvent
 
-EVENTS = ("copied_ahead", "rehearsed", "healed", "checkpoint", "resumed")
+EVENTS = ("copied_ahead", "rehearsed", "healed", "streamed", "checkpoint", "resumed")
 
 
 def _created_at() -> float:
