@@ -317,7 +317,8 @@ class MomentStream(Feature):
                 return
             if self._download is not None:
                 self._transport.abort(_name(quorum))
-                self._download.wait()
+                with self._quorums.connections.script_waits():  # A failed download may abort NCCL (H8).
+                    self._download.wait()
             self._transport.withdraw(keep=False)
             self._download = self._state.objects.moments = None
             if not self._has_failed:
