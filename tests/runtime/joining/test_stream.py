@@ -124,7 +124,8 @@ def test_the_heal_includes_the_moments_if_a_stream_could_be_noticed(site, habits
         assert joiner.events("loaded")[-1]["hash"] == hash_of(tensors[2:])
 
 
-@pytest.mark.parametrize("victim", ["a", pytest.param("z", marks=extended)])
+@extended
+@pytest.mark.parametrize("victim", "az")
 def test_the_survivors_of_a_death_during_the_stream_train_the_same_model(site, victim):
     """If a source dies, the joiner is healed again, because it has only half of its moments."""
     members = train(site, names="ab") + stalled_joiner(site)
@@ -232,7 +233,7 @@ def test_what_ftkit_keeps_of_earlier_joins_and_saves_prevents_no_stream(site):
     members = train(site, "epochs", "saves-once", **folders, digest_every=3, rehearse=1, copy_ahead=1)
     for name in "bc":
         site.wait(lambda: members[-1].events("checkpoint"), "a checkpoint", members)
-        members += start(site, name, "--seed", 1, "epochs", "saves-once")
+        members.extend(start(site, name, "--seed", 1, "epochs", "saves-once"))
         site.wait_together(members)
         assert members[-1].events("streamed"), [member.stderr() for member in members]
     assert_like_plain_torch(end(site))
