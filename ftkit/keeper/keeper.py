@@ -268,6 +268,8 @@ class Keeper:
                 self._loop.call_soon(self._check_reach)
             case ev.Want():
                 self._loop.call_later(FIRST_S, self._absentees.look)
+            case ev.Changed(section="tickets"):
+                self._absentees.heard(event.name)
             case ev.Vanished():
                 self._loop.stop()
 
