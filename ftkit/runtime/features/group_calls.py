@@ -2,18 +2,20 @@
 
 torch has no hook for them, and a script may have imported the functions by name. This module therefore wraps
 two undocumented helpers that all of them use (invariant H7). A replica with one rank usually skips its
-collectives under a condition such as `dist.is_initialized()`, so they are looked up in the code that asks.
+collectives under a condition such as `dist.is_initialized()`, so they are looked up in the code that asks,
+and in the helpers that this code names.
 """
 
 from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from itertools import pairwise
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -70,6 +72,8 @@ _KNOWN = [
 """The packages whose own collectives shard a group, or are covered by an adapter or by another check."""
 _NUM_CALLERS = 3
 """How many functions are searched. Many scripts ask through helpers such as their own `get_world_size`."""
+_NUM_HELPERS = 2
+"""How deeply helpers are searched. A library's `gather` often applies an autograd function that gathers."""
 
 
 class Call(NamedTuple):
@@ -98,8 +102,8 @@ def _module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def _is_of_script(frame: FrameType) -> bool:
-    return _module(frame).partition(".")[0] not in _KNOWN
+def _is_of_script(scope: dict[str, Any]) -> bool:
+    return str(scope.get("__name__")).partition(".")[0] not in _KNOWN
 
 
 def _note(group: object, frame: FrameType | None) -> None:
@@ -109,7 +113,7 @@ def _note(group: object, frame: FrameType | None) -> None:
         if _module(frame) in _ON_THE_WAY and frame.f_code.co_name != "wrapper":
             name = frame.f_code.co_name
         frame = frame.f_back
-    if frame is None or not _is_of_script(frame):
+    if frame is None or not _is_of_script(frame.f_globals):
         return
     runs = name in REPLACEMENTS
     calls = [Call(name, frame.f_code.co_filename, frame.f_lineno)] if runs else []
@@ -123,18 +127,26 @@ def _note(group: object, frame: FrameType | None) -> None:
 def _skipped(frame: FrameType | None) -> list[Call]:
     """Return the collectives in the nearest function that has any."""
     for _ in range(_NUM_CALLERS):
-        if frame is None or not _is_of_script(frame):
+        if frame is None or not _is_of_script(frame.f_globals):
             break
         if frame.f_code not in _found:
-            _found[frame.f_code] = [*_collectives_in(frame.f_code, frame.f_globals)]
+            depth = 0 if _may_be_the_loop(frame) else _NUM_HELPERS
+            _found[frame.f_code] = [*_collectives_in(frame.f_code, frame.f_globals, depth)]
         if calls := _found[frame.f_code]:
             return calls
         frame = frame.f_back
     return []
 
 
-def _collectives_in(code: CodeType, scope: dict[str, Any]) -> Iterator[Call]:
-    """Yield the places that read a collective from its module, or from a variable of the script."""
+def _may_be_the_loop(frame: FrameType) -> bool:
+    """Return whether a function may hold the training loop, whose helpers also evaluate and save."""
+    jumps = (one for one in dis.get_instructions(frame.f_code) if "JUMP" in one.opname)
+    has_loop = any(one.argval < one.offset for one in jumps)
+    return has_loop and not isinstance(frame.f_locals.get("self"), torch.nn.Module)
+
+
+def _collectives_in(code: CodeType, scope: dict[str, Any], depth: int) -> Iterator[Call]:
+    """Yield the places that read a collective, in this code and in `depth` levels of its helpers."""
     loads = (one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG")
     for before, one in pairwise(loads):
         name = ""
@@ -146,6 +158,26 @@ def _collectives_in(code: CodeType, scope: dict[str, Any]) -> Iterator[Call]:
         if name in REPLACEMENTS:
             line = next(line for start, end, line in code.co_lines() if start <= one.offset < end)
             yield Call(name, code.co_filename, line or 0)
+    for helper in _helpers_of(code, scope) if depth else ():
+        yield from _collectives_in(helper.__code__, helper.__globals__, depth - 1)
+
+
+def _helpers_of(code: CodeType, scope: dict[str, Any]) -> Iterator[FunctionType]:
+    """Yield the script's functions that the code names, and the `forward` of each autograd function."""
+    value: object = None
+    for one in dis.get_instructions(code):
+        if one.opname == "LOAD_GLOBAL":
+            value = scope.get(one.argval)
+        elif one.opname in ("LOAD_ATTR", "LOAD_METHOD") and type(value) is ModuleType:
+            value = vars(value).get(one.argval)
+        elif one.opname != "EXTENDED_ARG":
+            value = None
+        is_autograd = type(value) is type(torch.autograd.Function)
+        helper = vars(value).get("forward") if is_autograd else value
+        if type(helper) in (FunctionType, staticmethod):
+            helper = inspect.unwrap(helper)  # Such helpers often have the decorator `torch.no_grad()`.
+        if type(helper) is FunctionType and _is_of_script(helper.__globals__):
+            yield helper
 
 
 def _checking(is_outside: Callable[[object], bool]) -> Callable[[object], bool]:

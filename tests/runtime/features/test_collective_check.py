@@ -2,6 +2,7 @@
 
 import inspect
 import re
+import sys
 from contextlib import ExitStack
 
 import pytest
@@ -71,6 +72,68 @@ def test_a_collective_is_found_whether_the_script_runs_or_skips_it(function, nam
     if is_initialized:
         request.getfixturevalue("group")
     assert calls_of(function) == {(name, __file__, inspect.getsourcelines(function)[1] + 2)}
+
+
+@torch.no_grad()
+def concatenate(x):
+    dist.all_gather([torch.empty_like(x)], x)
+
+
+class GatherWithGradients(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        dist.all_gather([torch.empty_like(x)], x)
+
+
+def gather_with_gradients(x):
+    return GatherWithGradients.apply(x)
+
+
+library = sys.modules[__name__]
+
+
+def calls_a_helper(x):
+    return concatenate(x) if num_ranks() > 1 else x
+
+
+def calls_a_library(x):
+    return library.concatenate(x) if has_group() else x
+
+
+def applies_a_function(x):
+    return library.gather_with_gradients(x) if has_group() else x
+
+
+class Views(nn.Module):
+    def forward(self, x):
+        for view in x:
+            if has_group():
+                concatenate(view)
+
+
+@pytest.mark.parametrize(
+    ("function", "helper"),
+    [
+        (calls_a_helper, concatenate),
+        (calls_a_library, concatenate),
+        (Views(), concatenate),
+        (applies_a_function, GatherWithGradients.forward),
+    ],
+)
+def test_a_skipped_collective_is_found_in_the_helper_that_makes_it(function, helper):
+    """Libraries for self-supervised learning ask in the loss or the queue, and gather in a helper."""
+    assert calls_of(function) == {("all_gather", __file__, inspect.getsourcelines(helper)[1] + 2)}
+
+
+def trains_and_evaluates(x):
+    while x.sum() > 0:
+        x -= 1 + has_group()
+    return concatenate if x.sum() > 0 else None
+
+
+def test_the_helpers_of_a_training_loop_are_not_searched():
+    """They include the evaluation, whose collectives are right."""
+    assert not calls_of(trains_and_evaluates)
 
 
 def test_a_question_without_a_collective_is_no_finding():
