@@ -15,15 +15,15 @@ from __future__ import annotations
 import importlib
 import inspect
 import sys
-from collections.abc import Iterable
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 from ftkit.errors import ConfigError
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
 
-__all__ = ["FtkitStrategy", "ModelParallelStrategy"]
+__all__ = ["FtkitStrategy", "ModelParallelStrategy", "register_strategy"]
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
@@ -60,6 +60,25 @@ class ModelParallelStrategy:
         """Return a strategy for the Lightning package that the script uses."""
         install_exit_code()
         return create_parallel(_strategy_of(_lightning(), shard=None), arguments, settings)
+
+
+def register_strategy(*, shard: bool = False, **settings: Any) -> str:
+    """Register `FtkitStrategy` with these arguments under the name `"ftkit"`, and return that name.
+
+    Each Trainer that gets the name creates its own strategy, as it does for `"ddp"`. Use this if a library
+    builds several Trainers from the same arguments, if the strategy is named in a configuration file, or if
+    the script imports both of Lightning's packages. Call it after Lightning has been imported.
+    """
+    install_exit_code()
+    return register(_PACKAGES, "StrategyRegistry", lambda package: _strategy_of(package, shard)(**settings))
+
+
+def register(packages: Sequence[str], registry: str, create: Callable[[Any], Any]) -> str:
+    """Register a strategy with each imported package, or else with the first one that is installed."""
+    for package in [sys.modules[name] for name in packages if name in sys.modules] or [first_of(packages)]:
+        names = getattr(importlib.import_module(f"{package.__name__}.strategies"), registry)
+        names.register("ftkit", partial(create, package), description="ftkit's replicas", override=True)
+    return "ftkit"
 
 
 def create_parallel(kind: type, arguments: tuple[Any, ...], settings: dict[str, Any]) -> Any:

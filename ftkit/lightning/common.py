@@ -40,6 +40,11 @@ class CommonStrategy(Base):  # type: ignore[misc]  # see above
         self._device_index = 0
         self._unreadable = UnreadableCheckpoint()
 
+    def __repr__(self) -> str:
+        """Name the package, because Lightning's other package prints this when it rejects the strategy."""
+        package = type(self).__bases__[-1].__module__.partition(".strategies")[0]
+        return f"<{type(self).__name__} for {package}; ftkit's register_strategy() works with any package>"
+
     @property
     def root_device(self) -> torch.device:
         """The device of this process."""

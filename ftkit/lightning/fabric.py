@@ -27,7 +27,7 @@ from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.frameworks.numbers import gather, reduce
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded, place_to_save
-from ftkit.lightning import create_parallel, first_of
+from ftkit.lightning import create_parallel, first_of, register
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.lightning_inside import forward_loader_state
@@ -48,7 +48,7 @@ from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
-__all__ = ["FtkitStrategy", "ModelParallelStrategy"]
+__all__ = ["FtkitStrategy", "ModelParallelStrategy", "register_strategy"]
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +87,16 @@ class ModelParallelStrategy:
         """Return a strategy for the Fabric package that the script uses."""
         install_exit_code()
         return create_parallel(_strategy_of(_fabric(), shard=None), arguments, settings)
+
+
+def register_strategy(*, shard: bool = False, **settings: Any) -> str:
+    """Register Fabric's `FtkitStrategy` with these arguments under the name `"ftkit"`, and return that name.
+
+    Use this if the strategy is named in a configuration file, or if the script imports both of Fabric's
+    packages. Call it after Fabric has been imported.
+    """
+    install_exit_code()
+    return register(_PACKAGES, "STRATEGY_REGISTRY", lambda package: _strategy_of(package, shard)(**settings))
 
 
 def _fabric() -> Any:
