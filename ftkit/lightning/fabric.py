@@ -30,7 +30,7 @@ from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded, plac
 from ftkit.lightning import create_parallel, first_of, register
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
-from ftkit.lightning.lightning_inside import forward_loader_state
+from ftkit.lightning.lightning_inside import forward_loader_state, redirect_forward_methods
 from ftkit.lightning.loose_metrics import connect_metrics
 from ftkit.lightning.objects import broadcast, broadcast_in_setup
 from ftkit.lightning.options import refuse_group
@@ -117,7 +117,9 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
         members = {"checkpoint_io": None, "module_to_device": bases[-1].module_to_device}
         return type("ModelParallelStrategy", bases, members)
     ours = _ShardedStrategy if shard else _ReplicaStrategy
-    return type("FtkitStrategy", (ours, strategies.Strategy), {})
+    kind = type("FtkitStrategy", (ours, strategies.Strategy), {})
+    redirect_forward_methods(package, kind)
+    return kind
 
 
 @contextmanager

@@ -51,6 +51,24 @@ def forward_loader_state(package: Any) -> None:
         setattr(package.wrappers._FabricDataLoader, name, property(attrgetter(f"_dataloader.{name}")))
 
 
+def redirect_forward_methods(package: Any, strategy: type) -> None:
+    """Let Fabric call `training_step` and marked methods through `forward` under `strategy`, as under DDP.
+
+    Fabric does that only if the strategy has wrapped the module, which ftkit's does not. These methods would
+    then bypass autocast, and the hooks that broadcast the buffers and undo a failed step.
+    """
+    wrapper = package.wrappers._FabricModule
+    look_up = wrapper.__getattr__
+
+    def redirect(module: Any, name: str) -> Any:
+        found = look_up(module, name)
+        if name in vars(module).get("_forward_methods", ()) and isinstance(module._strategy, strategy):
+            return module._redirection_through_forward(name)
+        return found
+
+    wrapper.__getattr__ = redirect
+
+
 def turn_off_distributed_sampler(trainer: Any) -> bool:
     """Keep Lightning from splitting any loader, and return the previous `use_distributed_sampler`."""
     connector = trainer._accelerator_connector

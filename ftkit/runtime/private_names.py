@@ -141,6 +141,7 @@ NAMES = {
         ".strategies:Strategy": "_backward_sync_control",
         ".utilities.distributed:_DatasetSamplerWrapper": "_sampler",
         ".wrappers:_FabricDataLoader": "_dataloader",
+        ".wrappers:_FabricModule": "_forward_methods _redirection_through_forward _strategy",
     },
     "transformers": {
         ":Trainer": (

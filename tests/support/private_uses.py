@@ -84,7 +84,10 @@ USED = {
             "_accelerator_connector _checkpoint_connector _data_connector _logger_connector"
         ),
         "lightning/fabric/loggers/csv_logs.py": "_experiment _version",
-        "lightning/fabric/wrappers.py": "_FabricDataLoader _dataloader",
+        "lightning/fabric/wrappers.py": (
+            "_FabricDataLoader _dataloader _FabricModule _forward_methods _redirection_through_forward "
+            "_strategy"
+        ),
         "lightning/pytorch/core/module.py": (
             "_current_fx_name _metric_attributes _on_before_batch_transfer(batch,dataloader_idx) "
             "_param_requires_grad_state _trainer"
