@@ -173,7 +173,7 @@ def _helpers_of(code: CodeType, scope: dict[str, Any]) -> Iterator[FunctionType]
         elif one.opname != "EXTENDED_ARG":
             value = None
         is_autograd = type(value) is type(torch.autograd.Function)
-        helper = vars(value).get("forward") if is_autograd else value
+        helper: Any = vars(value).get("forward") if is_autograd else value
         if type(helper) in (FunctionType, staticmethod):
             helper = inspect.unwrap(helper)  # Such helpers often have the decorator `torch.no_grad()`.
         if type(helper) is FunctionType and _is_of_script(helper.__globals__):
