@@ -70,7 +70,8 @@ def undone(state: StateRegistry) -> Iterator[None]:
     load: Callable[[Any], None] = state.load_parts
     with ExitStack() as stack:
         if (moments := state.objects.moments) is not None:
-            save, load = (state.objects.without(moments)(function) for function in (save, load))
+            save = state.objects.without(moments)(save)
+            load = state.objects.without(moments)(load)
             moments.on_reveal = lambda: stack.enter_context(_undone(lambda: moments.tensors, None))
             stack.callback(setattr, moments, "on_reveal", lambda: None)
         stack.enter_context(_undone(save, load))

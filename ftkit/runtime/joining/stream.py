@@ -80,7 +80,8 @@ class MomentStream(Feature):
 
     def _find(self) -> Moments:
         """Return the moments of the stock optimizers that ftkit itself saves and loads."""
-        optimizers, owners, objects = {}, [], self._state.objects
+        optimizers: dict[str, torch.optim.Optimizer] = {}
+        owners, objects = [], self._state.objects
         inner = {id(wrapper): wrapper.optimizer for wrapper in self._step.passes.updates.wrappers}
         for name, item in objects.by_name.items():
             if isinstance(item, torch.optim.Optimizer) and name not in objects.own:
