@@ -97,6 +97,8 @@ ENVIRONMENT = {
     "ftkit.lab.bench.trainers.with_faults": "NCCL takes its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
+    "ftkit.lab.port.stand_in": "it hands a rank's variables to the fork server, and imports nothing of ftkit",
+    "ftkit.lab.port.fork_server": "a forked process needs the variables that the launcher has set for it",
     "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
 }
 """Modules that touch the environment, with the reason."""
@@ -106,6 +108,7 @@ ENVIRONMENT_WRITERS = {
     "ftkit.groups.torch_nccl",
     "ftkit.lab.bench.trainers.with_faults",
     "ftkit.lab.bench.trainers.base",
+    "ftkit.lab.port.fork_server",
     "ftkit.launcher.standby_rank",
     "ftkit.ray",
 }

@@ -1,11 +1,12 @@
 """Check that a ported script trains as planned through faults, before the real run.
 
-The unchanged script runs five times on this machine: undisturbed, with a replica that is killed in mid-epoch
+The unchanged script runs six times on this machine: undisturbed, with a replica that is killed in mid-epoch
 and rejoins, from a checkpoint after a total loss, with a writer that is absent for a while and at the end,
-and with a replica that is lost early and stays away. The command compares the learning rates, the batches,
-the gradients, the number of steps and the registered state. It controls the random seeds, so that dropout and
-augmentations are equal in the runs. If a run differs, a second undisturbed run measures how much of that is
-noise. ftkit's warnings are printed before each run's result, and a fix only if the runs show the cause.
+with a replica that is lost early and stays away, and with one that is killed in the first steps and rejoins.
+The command compares the learning rates, the batches, the gradients, the number of steps and the registered
+state. It controls the random seeds, so that dropout and augmentations are equal in the runs. If a run
+differs, a second undisturbed run measures how much of that is noise. ftkit's warnings are printed before each
+run's result, and a fix only if the runs show the cause.
 
 Without the lost replica, the survivors must reach its data, and must not repeat their own while over a
 quarter of a rank's is untrained. A script that has no loader and seeds each step does not need that run.
@@ -15,7 +16,7 @@ files that the script writes are put back after each run, but its loggers still 
 little data, so that it ends after two or three epochs and within --steps.
 
 Pass the --nproc-per-group and --devices-per-group of the real launch. Without the latter, each rank sees one
-GPU, which replicas may share over gloo. The reference needs one GPU per process. With --groups 1, the only
+GPU, which replicas may share over gloo. The reference needs one GPU per process. With --groups 1, each
 fault is a total loss.
 
 The replicas' samples, validation data, random numbers and files must be as separate as the reference's. After
@@ -26,10 +27,15 @@ The runs use deterministic kernels where torch has them, and a value may differ 
 verdict is inconclusive if the gradients need a tolerance above 1 percent, if the reference is not
 distributed, or if the script does not end within --steps.
 
-Other variables count only once they change a compared value. The check can miss the seed of a generator
-object, such as default_rng(0), and equal random numbers in a loader's workers. It turns off torch.compile, so
-give FlexAttention short sequences. Changes in hidden folders and lines that are appended to existing files
-are not put back. Checkpoints, and the logs of a check that is not ok, go to TMPDIR.
+Other variables count only once they change a compared value. The check names the numbers, lists and small
+tensors that a restarted replica lacks in the objects of the script's own classes. It can miss the seed of a
+generator object, such as default_rng(0), and equal random numbers in a loader's workers. It turns off
+torch.compile, so give FlexAttention short sequences. Changes in hidden folders and lines that are appended to
+existing files are not put back. Checkpoints, and the logs of a check that is not ok, go to TMPDIR.
+
+The libraries that the script imports before its first other statement are imported only for the first runs,
+and the processes are forked after that. If such an import starts a thread or uses CUDA, each process imports
+them itself, which takes longer.
 """
 
 from __future__ import annotations
@@ -135,7 +141,7 @@ def run(args: argparse.Namespace) -> int:
             | {"rehearse": given("rehearse", vars(args)) or True},
             on_progress=_Progress().show,
         )
-        stack.callback(check.delete_checkpoints)
+        stack.callback(check.close)
         for result, found in check.results(args.steps):
             warnings = [text for kind, text in result.warnings.items() if kind not in warned]
             warned.update(result.warnings)
@@ -166,9 +172,7 @@ class _Progress:
 
     def show(self, run: Run) -> None:
         now = time.monotonic()
-        text = (
-            f"  running {run.plan.kind.value}: {run.length} steps, {now - self._began:.0f} s since the start"
-        )
+        text = f"  running {run.plan.name}: {run.length} steps, {now - self._began:.0f} s since the start"
         if sys.stderr.isatty():
             print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
         elif now - self._shown > _PROGRESS_S:
@@ -189,14 +193,14 @@ def _report(check: Check, run: Run, findings: list[Finding], warnings: list[str]
     """Print the new warnings of a run, and then its line."""
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
-    name, (word, code) = run.plan.kind.value, _outcome(findings)
+    name, (word, code) = run.plan.name, _outcome(findings)
     text = f"{run.length} steps" + (
         f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
     )
     if code:
         text = "; ".join(_texts(findings, *_OUTCOMES))
         text += f"\n    usual fix: {findings[0].fix}" * bool(findings[0].fix)
-        text += f"\n    log: {check.folder_of(run.plan.kind) / LOG}"
+        text += f"\n    log: {check.folder_of(run.plan) / LOG}"
     result = {
         "run": name,
         "ok": not code,

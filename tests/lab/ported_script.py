@@ -85,7 +85,23 @@ def loss_of(batch):
     return (model(batch) - batch.sum(1, keepdim=True)).square().mean()
 
 
+class WarmUp:
+    """Sets the rate in the first steps only, so that a later fault does no harm."""
+
+    def __init__(self):
+        self.num_steps = 0
+
+    def rate(self):
+        self.num_steps += manager.iteration_counts()
+        return 0.002 * self.num_steps
+
+
+warm_up = WarmUp()
+
+
 def train(batch, rate=None):
+    if has("warm-up") and manager.current_step() < 4:
+        rate = warm_up.rate()
     if rate is not None:
         optimizer.param_groups[0]["lr"] = rate
     optimizer.zero_grad()

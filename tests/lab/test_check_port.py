@@ -59,7 +59,7 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
 def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path, flags, variant):
     code, output = check(*flags, "--", SCRIPT, *variant.split())
     assert code == 0, output
-    assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags) + (
+    assert len(re.findall(r" ok +\d+ steps", output)) == 5 + ("--reference" in flags) + (
         "steps" not in variant
     )
     assert ("lost replica: the survivors have trained on" in output) == ("steps" not in variant)
@@ -122,6 +122,7 @@ MISTAKES = {
     "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_world_size"),
     "rate-from-enumerate": (EITHER, RATE, "ftkit.enumerate"),
     "rate-by-hand whole-passes": ("absent replica", f"{RATE} -", "planned_epochs"),
+    "warm-up": ("early fault", "step 2: .*difference is in lr.* lacks WarmUp.num_steps", "state="),
     "ema-in-a-list": (EITHER, r"step \d+: a copy of the weights", "state="),
     "unprepared-scheduler": ("kill and rejoin", RATE, "scheduler"),
     "unprepared-loader": ("kill and rejoin", r"step \d+: the batch differs", "ftkit.prepare"),
@@ -148,6 +149,23 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     assert output.count("usual fix") == 1
     assert Path(found[1]).is_file()
     assert "train on identical batches" in output or mistake != "steps same-seed"
+
+
+@extended
+@pytest.mark.parametrize(
+    ("mistake", "result"),
+    [
+        ("plain-object", "kill and rejoin +FAILED .* lacks Decay.num_calls.*\n.*trainer.global_step"),
+        ("callback-counter", "early fault +FAILED .* lacks .*WarmUp.counts.batches"),
+        ("", "later effects of what a restarted replica lacks: Decay.num_calls, WarmUp.counts.batches\n"),
+    ],
+    ids=["plain-object", "callback-counter", "right"],
+)
+def test_the_attribute_that_a_joiner_lacks_is_named_under_lightning(check, mistake, result):
+    with warm.forking(IMPORTS["lightning"]):
+        code, output = check("--", Path(SCRIPT).with_name("ported_lightning.py"), mistake)
+    assert code == bool(mistake), output
+    assert re.search(result, output), output
 
 
 LOOP_MISTAKES = {

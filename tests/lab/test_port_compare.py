@@ -8,7 +8,7 @@ import pytest
 from ftkit.config import Settings
 from ftkit.config.settings import FORCED
 from ftkit.lab.port import advice
-from ftkit.lab.port.compare import choose_fault, judge
+from ftkit.lab.port.compare import choose_early_fault, choose_fault, judge
 from ftkit.lab.port.findings import Verdict
 from ftkit.lab.port.records import (
     COMPLETE,
@@ -84,6 +84,32 @@ def lose(base, run, name="count", value=lambda s: s):
         for update in one.updates.values():
             update.variables[name] = str(0 if one is run and update.step >= FAULT else value(update.step))
     return base, run
+
+
+def test_the_early_fault_is_at_the_first_top_of_the_loop_after_two_steps():
+    assert choose_early_fault(make()).step == 2
+    assert (
+        choose_early_fault(
+            make(rates=lambda s: {"DDG"[s % 3]: "1"}, is_within_iteration=lambda s: s % 3 > 0)
+        ).step
+        == 3
+    )
+
+
+def test_an_attribute_is_named_if_a_joiner_lacks_it_but_not_if_it_differs_in_every_run():
+    def attributes(step, process, is_killed):
+        is_new = is_killed and process == 1 and step >= FAULT
+        found = {"Net.count": str(step - FAULT * is_new), "Net.size": "4", "Timer.start": str(1 + is_killed)}
+        return {"attributes": found | ({} if is_new else {"Net.scale": "2"})}
+
+    base = make(each=lambda *at: attributes(*at, False))
+    run = make(Kind.KILL, each=lambda *at: attributes(*at, True))
+    run.attempts.append(run.updates[FAULT, 1])
+    assert verdict(base, run) == "OK"
+    assert any(one.text.endswith("lacks: Net.count, Net.scale") for one in judge(base, run))
+    run.updates[FAULT, 1].batch = [-1]
+    base.updates[FAULT, 1].is_indexed = base.updates[FAULT, 1].has_loader = True
+    assert alarms(base, run)[0].endswith("; a restarted replica lacks Net.count, Net.scale")
 
 
 def test_the_fault_is_inside_a_later_epoch_and_in_the_first_update_of_a_gan():

@@ -14,6 +14,7 @@ from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.absence import check_absence
 from ftkit.lab.port.comparisons.common import lacks_scheduler
 from ftkit.lab.port.comparisons.coverage import check_coverage
+from ftkit.lab.port.comparisons.evidence import lacked_attributes
 from ftkit.lab.port.comparisons.recovery import check_recovery
 from ftkit.lab.port.comparisons.reference import check_reference
 from ftkit.lab.port.comparisons.undisturbed import check_alone, check_repeat
@@ -55,6 +56,13 @@ def choose_fault(base: Run) -> Update:
     return updates[max(range(3, len(updates) * 2 // 3), key=merit)]
 
 
+def choose_early_fault(base: Run) -> Update:
+    """Return the first update that begins an iteration after two steps, or else the last update."""
+    updates = base.of_process(0)
+    later = (one for one in updates if one.step >= updates[0].step + 2 and not one.is_within_iteration)
+    return next((one for one in later if one.rates.keys() == updates[0].rates.keys()), updates[-1])
+
+
 def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
     """Return the first failure of a run, or else all its findings, the gravest first.
 
@@ -69,12 +77,26 @@ def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
         Kind.AWAY: check_coverage(base, run),
     }
     found = []
-    for finding in (*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)):
+    findings = [*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)]
+    for finding in _naming(findings, lacked_attributes(base, run, repeated), run.error):
         if finding.verdict is Verdict.FAILED:
             framework = next((update.framework for update in base.updates.values()), "")
             return [finding._replace(fix=advice.worded(finding.fix, framework))]
         found.append(finding)
     return sorted(dict.fromkeys(found), key=lambda finding: finding.verdict)
+
+
+def _naming(findings: list[Finding], lacked: str, error: str) -> list[Finding]:
+    """Add what a restarted replica lacks to each failure, and as a finding of its own."""
+    fix = advice.HIDDEN if not error or "StateDiffers" in error else ""
+    named = [
+        Finding(one.verdict, f"{one.text}; a restarted replica lacks {lacked}", one.fix or fix)
+        if one.verdict is Verdict.FAILED
+        else one
+        for one in findings
+    ]
+    note = Finding(Verdict.NOT_COMPARED, f"later effects of what a restarted replica lacks: {lacked}")
+    return [*named, note] if lacked else findings
 
 
 def _crash(base: Run, run: Run) -> Iterator[Finding]:

@@ -178,6 +178,12 @@ class Probe(Recorder, Feature):
         self.update.has_plain_scaler |= scaler.is_enabled() and not isinstance(scaler, GradScaler)
         return original(scaler, outputs)
 
+    def _note_variables(self) -> None:
+        """Also log them at once after a restart, because the peers may refuse this replica's update."""
+        super()._note_variables()
+        if self._is_after_fault and (self._is_restart or self.plan.kind is Kind.LOSS):
+            self._write(is_attempt=True)
+
     def _note_event(self, event: TimelineEvent) -> None:
         self.update.has_diverged |= event.kind == "drifted"
 
@@ -186,7 +192,7 @@ class Probe(Recorder, Feature):
         plan, step = self.plan, loader_interface(self._manager).current_step()
         self.update.has_own_buffers = plan.groups > 1 and has_own_buffers(self._manager)
         if self.update.has_own_buffers and step == plan.fault_step and plan.kind in (Kind.KILL, Kind.LOSS):
-            path = self._folder.with_name(Kind.KILL.name.lower()) / f"{self.update.process}.buffers"
+            path = self._folder.with_name(Kind.KILL.name.lower()) / f"{step}-{self.update.process}.buffers"
             keep_buffers(self._manager, path, is_restart=self._is_restart or plan.kind is Kind.LOSS)
         self._summary = summarize(
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
@@ -214,9 +220,8 @@ class Probe(Recorder, Feature):
             self._tell(LEFT)
             os._exit(0)  # The peers see a death, but the launcher restarts nothing.
         if not self._is_restart:
-            if (
-                plan.kind is not Kind.ABSENCE
-            ):  # The run for the total loss resumes from this checkpoint and these files.
+            # The run for the total loss resumes from this checkpoint and these files.
+            if plan.kind is Kind.LOSS or (plan.kind is Kind.KILL and not plan.is_early):
                 _wait(lambda: checkpoint_of(self._folder, plan.fault_step))
                 if self.update.process == plan.ranks:
                     files.snapshot(self._folder)

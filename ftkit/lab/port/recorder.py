@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import msgspec
 import numpy as np
@@ -32,7 +32,7 @@ from ftkit.lab.port.logs import OpenFiles
 from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Kind, Plan, Update
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
-from ftkit.lab.port.variables import script_variables
+from ftkit.lab.port.variables import attributes_of, script_objects, script_variables
 from ftkit.lab.port.wrappers import Wrappers
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
@@ -70,6 +70,7 @@ class Recorder:
         self._begins_with_positions = False
         self._lasting: set[str] = set()
         """The variables from before the first forward pass. Later ones hold only a step's results."""
+        self._objects: list[ref[object]] | None = None
         self._unoptimized = torch.jit.optimized_execution(False)  # type: ignore[attr-defined]
         """TorchScript optimizes a function after its first calls, so a restarted process rounds otherwise."""
         self._has_optimizer = self._has_scheduler = False
@@ -158,13 +159,12 @@ class Recorder:
 
     def end(self) -> None:
         """Log what has happened since the last update."""
-        self.update.is_end = True
-        self._write()
+        self._write(is_end=True)
 
-    def _write(self) -> None:
+    def _write(self, **changes: object) -> None:
         self.update.extended |= self.open_files.extended()
         with self._log.open("ab") as file:
-            file.write(msgspec.json.encode(self.update) + b"\n")
+            file.write(msgspec.json.encode(msgspec.structs.replace(self.update, **changes)) + b"\n")
 
     def _seed(self) -> None:
         update = self.update
@@ -227,6 +227,8 @@ class Recorder:
         found = script_variables()
         self._lasting = self._lasting or {*found}
         self.update.variables = {name: found[name] for name in self._lasting & found.keys()}
+        self._objects = script_objects() if self._objects is None else self._objects
+        self.update.attributes = attributes_of(self._objects)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._depth += 1

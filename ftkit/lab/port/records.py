@@ -72,6 +72,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     is_strict: bool = True
     """Whether torch must use deterministic kernels. Otherwise it keeps some others, as in attention."""
     fault_step: int = -1
+    is_early: bool = False
+    """Whether the fault strikes in the first steps, where a script may warm up or initialize something."""
     return_step: int = -1
     """The step from which an absent replica may rejoin."""
     leave_step: int = -1
@@ -80,6 +82,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """How many updates precede each step of the undisturbed run."""
     seeds: dict[int, dict[int, int]] = {}
     """The seeds with which the port has drawn its own batches, by update and process."""
+
+    @property
+    def name(self) -> str:
+        """The name of the run for the user."""
+        return "early fault" if self.is_early else self.kind.value
 
 
 class Update(msgspec.Struct, kw_only=True):
@@ -90,6 +97,8 @@ class Update(msgspec.Struct, kw_only=True):
     is_restart: bool = False
     is_end: bool = False
     """Whether the script has ended here instead of making another update."""
+    is_attempt: bool = False
+    """Whether a restarted process has only begun this update, which may never be committed."""
     index: int = 0
     step: int = 0
     epoch: int = 0
@@ -104,6 +113,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The same for the samples that the script has taken from ftkit's loaders."""
     variables: Values = {}
     """The script's variables at its first forward pass."""
+    attributes: Values = {}
+    """The attributes of the objects of the script's classes at that time, such as `Net.counter`."""
     evaluated: set[int] = set()
     """The hashes of the inputs of the first layer that has run without gradients."""
     state: Values = {}
@@ -198,6 +209,8 @@ class Run(msgspec.Struct, kw_only=True):
     """The updates by index and process. The last attempt at an update counts."""
     ends: dict[int, Update] = {}
     """What each process has observed after its last update."""
+    attempts: list[Update] = []
+    """What the restarted processes have observed in their first forward passes, the earliest first."""
     error: str = ""
     warnings: dict[str, str] = {}
     """The first of ftkit's warnings of each kind, by its text without the numbers."""
@@ -213,7 +226,9 @@ class Run(msgspec.Struct, kw_only=True):
 
     def add(self, update: Update) -> None:
         """Add the next record of a process."""
-        if update.is_end:
+        if update.is_attempt:
+            self.attempts.append(update)
+        elif update.is_end:
             self.ends[update.process] = update
         else:
             key = update.index, update.process

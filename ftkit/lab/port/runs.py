@@ -26,21 +26,25 @@ from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.lab.job import END_S, Command, environment
 from ftkit.lab.port import files
-from ftkit.lab.port.compare import MIN_UPDATES, choose_fault, judge
+from ftkit.lab.port.compare import MIN_UPDATES, choose_early_fault, choose_fault, judge
 from ftkit.lab.port.comparisons.absence import survivor_has_ended
 from ftkit.lab.port.comparisons.common import NUMBER
 from ftkit.lab.port.comparisons.coverage import draws_at_random
 from ftkit.lab.port.findings import Finding, Verdict
 from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, Kind, Plan, Run, Update, checkpoint_of
 from ftkit.launcher.gpus import visible_gpus
-from ftkit.launcher.guardian import die_with_parent
+from ftkit.launcher.guardian import die_with_parent, kill, processes
 
 Result: TypeAlias = tuple[Run, list[Finding]]
 
 LOG = "output.log"
 _NO_CHECKPOINT = "the previous run has left no checkpoint"
-_VARIABLES = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "OMP_NUM_THREADS": "1"}
-"""These variables make the arithmetic repeatable."""
+_VARIABLES = {
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+    "OMP_NUM_THREADS": "1",
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
+}
+"""These variables make the arithmetic repeatable, and keep a fork safe after `torch.cuda.is_available()`."""
 _NO_KERNEL = re.compile("not have a deterministic implementation|use_deterministic_algorithms")
 _EXPECTED = re.compile(
     "resumed at step|still waiting|the checkpoint was written at|the script's setup has waited"
@@ -77,7 +81,7 @@ class Check:
         if base.length < MIN_UPDATES and not base.error:
             raise ConfigError(
                 f"the check needs {MIN_UPDATES} optimizer steps under an ftkit.Manager, but the script has "
-                f"made {base.length}; its output is in {self.folder_of(plan.kind) / LOG}"
+                f"made {base.length}; its output is in {self.folder_of(plan) / LOG}"
             )
         yield base, judge(base, base)
         if base.error:
@@ -87,19 +91,29 @@ class Check:
         step = choose_fault(base).step
         counts = {update.step: update.index for update in reversed(base.of_process(0))}
         plan = replace(base.plan, fault_step=step, updates_before=counts)
-        if self.groups == 1:  # Every fault is a total loss, after which the launcher restarts the group.
-            yield from self._judged(base, self._run(replace(plan, kind=Kind.LOSS), checkpoint_every=step))
-            return
-        yield from self._judged(base, self._run(replace(plan, kind=Kind.KILL), checkpoint_every=step))
+        # With one group, every fault is a total loss, after which the launcher restarts the group.
+        plan = replace(plan, kind=Kind.KILL if self.groups > 1 else Kind.LOSS)
+        yield from self._judged(base, self._run(plan, checkpoint_every=step))
+        if self.groups > 1:
+            yield from self._with_survivors(base, plan)
+        if (early := choose_early_fault(base).step) < step:
+            plan = replace(plan, fault_step=early, is_early=True)
+            yield from self._judged(
+                base, self._run(plan, checkpoint_every=early if self.groups == 1 else 0, checkpoint_keep=1)
+            )
+
+    def _with_survivors(self, base: Run, plan: Plan) -> Iterator[Result]:
+        """Yield the results of the runs that follow the kill of `plan` in a job of several groups."""
+        step, counts = plan.fault_step, plan.updates_before
         # That checkpoint precedes the kill, so no further processes have to start only to be killed.
-        if checkpoint := checkpoint_of(self.folder_of(Kind.KILL), step):
+        if checkpoint := checkpoint_of(self.folder_of(plan), step):
             yield from self._judged(
                 base, self._run(replace(plan, kind=Kind.LOSS), resume_from=str(checkpoint))
             )
         else:
             yield Run(plan=replace(plan, kind=Kind.LOSS)), [Finding(Verdict.INCONCLUSIVE, _NO_CHECKPOINT)]
         # Fewer replicas may need more steps for the same data.
-        plan = replace(plan, kind=Kind.ABSENCE, limit=limit * (1 + base.has_ended))
+        plan = replace(plan, kind=Kind.ABSENCE, limit=plan.limit * (1 + base.has_ended))
         plan = replace(plan, return_step=step + len(counts) // 8, leave_step=max(counts) - len(counts) // 6)
         run = self._run(plan, min_replicas=self.groups - 1)
         if run.has_ended and not survivor_has_ended(run):  # The script has stopped earlier this time.
@@ -136,15 +150,17 @@ class Check:
         # Otherwise Accelerate runs each process alone on the CPU.
         return self._run(plan, {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"})
 
-    def folder_of(self, kind: Kind) -> Path:
+    def folder_of(self, plan: Plan) -> Path:
         """Return the folder of a run."""
-        return self.folder / kind.name.lower()
+        return self.folder / ("early" if plan.is_early else plan.kind.name.lower())
 
-    def delete_checkpoints(self) -> None:
-        """Delete the large files of all runs, and keep their logs."""
-        for kind in Kind:
-            shutil.rmtree(self.folder_of(kind) / CHECKPOINTS, ignore_errors=True)
-            files.delete_snapshot(self.folder_of(kind))
+    def close(self) -> None:
+        """End the fork servers, and delete the large files of all runs. The logs stay."""
+        for pid in processes("cmdline", f"--serve={self.folder}\0"):
+            kill(pid)
+        for path in self.folder.glob(f"*/{PLAN}"):
+            shutil.rmtree(path.parent / CHECKPOINTS, ignore_errors=True)
+            files.delete_snapshot(path.parent)
 
     def _forced(self, folder: Path) -> dict[str, object]:
         """Return the settings that keep a run apart from the user's job. None stands for the default."""
@@ -175,12 +191,11 @@ class Check:
 
     def _command(self, plan: Plan, folder: Path, env: dict[str, str]) -> list[object]:
         """Return the module that starts a run with its arguments, and add the run's GPUs to `env`."""
-        probe = ["-m", "ftkit.lab.port.probe", folder]
         if plan.kind is Kind.REFERENCE:
             return [
                 *("torch.distributed.run", "--nproc-per-node", self.groups * plan.ranks),
                 *("--master-addr", "127.0.0.1", "--master-port", free_port()),
-                *("--no-python", "--", sys.executable, *probe, *self.reference),
+                *("--no-python", "--", sys.executable, "-m", "ftkit.lab.port.probe", folder, *self.reference),
             ]
         devices = self.devices
         # A Trainer that sees several GPUs would spread its replica over them, with a larger batch.
@@ -190,12 +205,13 @@ class Check:
         return [
             *("ftkit.cli.main", "launch", "--groups", self.groups, "--devices-per-group", devices),
             *(("--nproc-per-group", self.nproc) if self.nproc else ()),
-            *("--restart-delay", 0.05, "--", *probe, *self.script),
+            *("--restart-delay", 0.05, "--", Path(__file__).with_name("stand_in.py"), os.getpid()),
+            *(int(plan.kind is not Kind.UNDISTURBED), folder, *self.script),
         ]
 
     def _run(self, plan: Plan, variables: Mapping[str, str] = {}, **forced: object) -> Run:
         """Run the script from the user's files, with deterministic kernels if torch has all that it needs."""
-        folder = self.folder_of(plan.kind)
+        folder = self.folder_of(plan)
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         (folder / PLAN).write_bytes(msgspec.json.encode(plan))
@@ -206,7 +222,7 @@ class Check:
         with contextlib.ExitStack() as stack:
             stack.callback(files.undo, folder)
             if "resume_from" in forced:  # The script may read what it had written before the loss.
-                files.restore_snapshot(self.folder_of(Kind.KILL), folder)
+                files.restore_snapshot(self.folder_of(replace(plan, kind=Kind.KILL)), folder)
             command = Command(argv, folder / LOG, env, preexec_fn=die_with_parent())
             stack.callback(_stop, command, folder)
             run.error = self._follow(run, command, folder)
@@ -221,7 +237,7 @@ class Check:
     def _follow(self, run: Run, command: Command, folder: Path) -> str:
         """Collect the updates of a run until it ends, and return its error or an empty string."""
         plan = run.plan
-        processes = range(plan.ranks * (plan.kind in (Kind.ABSENCE, Kind.AWAY)), self.groups * plan.ranks)
+        ranks = range(plan.ranks * (plan.kind in (Kind.ABSENCE, Kind.AWAY)), self.groups * plan.ranks)
         offsets: dict[Path, int] = {}
         deadline = time.monotonic() + self.patience_s
         while time.monotonic() < deadline:
@@ -236,7 +252,7 @@ class Check:
             if len(offsets) > (self.groups + (folder / "killed").exists()) * plan.ranks:
                 return "a process of the script has died, for example because the memory ran out"
             run.has_ended = code == 0
-            if run.has_ended or all((plan.limit - 1, process) in run.updates for process in processes):
+            if run.has_ended or all((plan.limit - 1, process) in run.updates for process in ranks):
                 return ""
             if code:
                 return f"the launcher has exited with code {code}: {command.last_words(1)}"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -17,6 +18,18 @@ from ftkit.lab.port.generators import GENERATORS
 _worker_loop: Callable[..., None] = worker._worker_loop
 without_modes = torch._C.DisableTorchFunction
 """A context in which no `TorchFunctionMode` sees, and slows down, the calls of torch."""
+has_lost_cuda: Callable[[], bool] = torch.cuda._is_in_bad_fork
+"""Returns whether this process was forked from one that had used CUDA."""
+_ALIASES: dict[int, list[tuple[dict[str, Any], str]]] = {}
+"""For the id of a function, the variables in which the modules of `follow_aliases` hold it."""
+
+
+def follow_aliases(modules: Iterable[str]) -> None:
+    """Let `surround` also reach the functions that these modules have taken with `from torch import save`."""
+    for name in modules:
+        scope = getattr(sys.modules[name], "__dict__", {})
+        for key in [key for key, value in scope.items() if callable(value)]:
+            _ALIASES.setdefault(id(scope[key]), []).append((scope, key))
 
 
 def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
@@ -24,6 +37,8 @@ def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
     original = getattr(owner, name)
     patched = functools.wraps(original)(lambda *args, **kwargs: wrapper(original, *args, **kwargs))
     setattr(owner, name, patched)
+    for scope, key in _ALIASES.get(id(original), ()):
+        scope[key] = patched
 
 
 def control_loaders(on_batch: Callable[[object, bool], None]) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import re
 import sys
 import traceback
+import weakref
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import FrameType, SimpleNamespace
@@ -18,7 +21,7 @@ import torch
 from ftkit.lab.port.records import Value, Values
 from ftkit.lab.port.state import describe
 
-LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[2]))}/")
+LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[3]))}/(ftkit|transport)/")
 """The paths of the code that is not the user's."""
 _DEPTH, _MOST_ITEMS, _MOST_ELEMENTS = 2, 500, 4096
 """What lies beyond these limits is still found by its effects, but gets no advice."""
@@ -40,6 +43,25 @@ def script_variables() -> Values:
     scopes = (scope for one in filter(is_script, callers()) for scope in (one.f_locals, one.f_globals))
     seen: dict[int, object] = {}
     return dict(pair for scope in scopes for pair in _values(scope, "", seen))
+
+
+def script_objects() -> list[weakref.ref[object]]:
+    """Return the objects of the script's classes, also if only a framework holds them, as with a callback.
+
+    A class with many objects describes samples, and is left out.
+    """
+    heap = gc.get_objects()
+    counts = Counter(map(id, map(type, heap)))
+    few = (one for one in heap if counts[id(type(one))] <= _MOST_ITEMS and type(one).__weakrefoffset__)
+    return [weakref.ref(one) for one in few if _is_of_script(type(one))]
+
+
+def attributes_of(references: list[weakref.ref[object]]) -> Values:
+    """Return the values in these objects by the names of their classes. The order of objects is ignored."""
+    objects = [one for reference in references if (one := reference()) is not None]
+    seen: dict[int, object] = {id(vars(one)): one for one in objects}
+    pairs = (pair for one in objects for pair in _values({**vars(one)}, f"{type(one).__name__}.", seen))
+    return dict(sorted(pairs, key=str))
 
 
 def _values(scope: Mapping[Any, Any], path: str, seen: dict[int, object]) -> Iterator[tuple[str, Value]]:

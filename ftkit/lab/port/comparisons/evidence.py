@@ -51,6 +51,28 @@ def lost_variables(base: Run, run: Run, repeated: Run, until: float = math.inf) 
     return Lost(counters, changed - varying - counters)
 
 
+def lacked_attributes(base: Run, run: Run, repeated: Run) -> str:
+    """Return the names of the attributes that a restarted replica has not got back, as one text.
+
+    An attribute that also differs without a fault, such as a time, does not count. That shows in `repeated`,
+    or in the updates before the fault. Without either, nothing is named.
+    """
+    steady = [
+        *(one for one in run.updates.values() if one.step < run.plan.fault_step),
+        *(repeated.updates.values() if repeated is not base else ()),
+    ]
+    return listed(_differing(base, run.attempts[:1]) - _differing(base, steady)) if steady else ""
+
+
+def _differing(base: Run, updates: list[Update]) -> set[str]:
+    return {
+        name
+        for one in updates
+        for name, usual in base.updates.get((one.index, one.process), one).attributes.items()
+        if name not in one.attributes or error(usual, one.attributes[name]) > _STEADY
+    }
+
+
 def _counts(updates: list[Update], name: str) -> bool:
     values = [int(text) for one in updates if (text := str(one.variables.get(name))).isdecimal()]
     return "len(" not in name and 3 * sum(after > before for before, after in pairwise(values)) > len(updates)

@@ -108,7 +108,7 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
             yield from _best_score(base, fault)
         how = f"within {percent(noise.tolerance)}" if noise.of_training else "exactly"
         inputs = "rates, batches" if has_batches else "rates"
-        text = f"{run.plan.kind.value}: the {inputs}, gradients, state and hidden EMAs, {how}"
+        text = f"{run.plan.name}: the {inputs}, gradients, state and hidden EMAs, {how}"
         yield Finding(Verdict.COMPARED, text)
 
 
