@@ -217,7 +217,7 @@ class RoundThread:
             if self._handing_over:
                 self._peers.leave_within(PARTING_S)
             try:
-                self._peers.join()
+                self._peers.join(PARTING_S)
                 # unlock the state first: the training thread may be waiting for it, and is needed next
                 self._round.joined()
                 self.inner.hand_over_loaded()

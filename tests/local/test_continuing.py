@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from torch.optim.lr_scheduler import ExponentialLR
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import ftkit
+from ftkit.errors import AlreadyFinished, Left
+from ftkit.local import round_thread
 from ftkit.local.script_state import Point
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 
@@ -194,3 +197,35 @@ def test_a_state_that_a_peer_has_saved_in_its_loader_is_loaded_there(replicas: R
         return seen
 
     assert replicas(1, fn) == [[0, 50, 51, 52]]
+
+
+@extended
+@pytest.mark.parametrize("ends", [AlreadyFinished, Left])
+def test_a_replica_that_waits_for_a_quorum_leaves_when_it_is_told_to(
+    replicas: Replicas, monkeypatch: pytest.MonkeyPatch, ends: type[BaseException]
+) -> None:
+    """It is stuck until its peer has finished the job, or it is drained after its peer has failed."""
+    monkeypatch.setattr(round_thread, "PARTING_S", 0.5)
+    is_gone, is_stuck = threading.Event(), ends is AlreadyFinished
+
+    def train(manager: ftkit.Manager, i: int) -> None:
+        model = nn.Linear(1, 1)
+        inner = torch.optim.SGD(model.parameters(), lr=0.01)
+        with manager, ftkit.LocalSGD(manager, model, inner, 2) as local:
+            while manager.current_step() < 4:
+                inner.step()
+                if local.local_step == 4 and i:
+                    assert is_gone.wait(DEADLINE_S)
+                    while local._rounds.in_quorum and not is_stuck:
+                        local._rounds.wait()
+                    if not is_stuck:
+                        manager._engine.step.leave("drain")
+                elif local.local_step == 4 and not is_stuck:
+                    raise Crash
+
+    def fn(manager: ftkit.Manager, i: int) -> None:
+        with pytest.raises(ends) if i else suppress(Crash):
+            train(manager, i)
+        is_gone.set()
+
+    replicas(2, fn, min_replicas=2 - is_stuck, expected_replicas=2, timeout=5, hang_grace=600)

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import torch
 
 from ftkit.core.model import BROKEN, Version
-from ftkit.core.rank import Fault, Phase
+from ftkit.core.rank import FINISHED, Fault, Phase
 from ftkit.errors import Aborted, ConfigError, GroupError, HealError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
@@ -90,6 +90,9 @@ class Peers(Feature):
         self.timeout_s = settings.timeout
         self._lateness = Lateness(quorums.progress, quorums.waits, settings.timeout)
         self._has_greeted = False
+        self._patience_s: float | None = None
+        """How long a replica that is asked to leave keeps waiting in `join`, or None outside that method."""
+        self._asked_at = math.inf
         self._rank = step.rank
         self._mailbox = quorums.mailbox
         self._connections = quorums.connections
@@ -113,14 +116,19 @@ class Peers(Feature):
 
     # -- between rounds ------------------------------------------------------------------------------
 
-    def join(self) -> None:
+    def join(self, patience_s: float) -> None:
         """Connect to the other replicas, and download their state if this replica is behind.
 
-        This does not start a synchronization. It raises the same errors as `Manager.start_step`.
+        This does not start a synchronization. It raises the same errors as `Manager.start_step`. If this
+        replica is asked to leave meanwhile, it waits `patience_s` more seconds for its peers.
         """
         self._has_greeted = False
         self._join_job()
-        self._step.join()
+        self._patience_s, self._asked_at = patience_s, math.inf
+        try:
+            self._step.join()
+        finally:
+            self._patience_s = None
         if not self._step.stays_until:  # from now on, this replica must send its updates before it leaves
             self._step.stays_until = math.inf
 
@@ -276,6 +284,7 @@ class Peers(Feature):
         Also watch for a replica that misses a round, and warn if this rank waits for its own group. The next
         warning needs a wait that is twice as long.
         """
+        self._end_wait_if_asked()
         if self._has_greeted and not self.has_ended:
             self._lateness.check(self._connections.votes)
         if (waited_s := time.monotonic() - self._summing_since) > self._warns_after_s:
@@ -296,6 +305,14 @@ class Peers(Feature):
             logger.info("%s: %s leaves the quorum", why, self.name)
             self._step.quorums.leave(why, asked=False)
             self._step.abort(0, f"{why}: {self.name}")
+
+    def _end_wait_if_asked(self) -> None:
+        """Leave if no quorum forms in time. If the job has finished, no peer needs this replica's updates."""
+        why, patience_s, now = self._step.signalled, self._patience_s, time.monotonic()
+        if why and patience_s is not None:
+            self._asked_at = min(self._asked_at, now)
+            if why == FINISHED or now >= self._asked_at + patience_s:
+                self._step.quorums.leave(why)
 
     # -- a round -------------------------------------------------------------------------------------
 
