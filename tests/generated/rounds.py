@@ -67,7 +67,7 @@ class Moment:
     inner_steps: int
     since: int
     is_on_time: bool
-    next_row: int
+    next_rows: set[int]
 
 
 def _require(condition: object, otherwise: str) -> None:
@@ -98,8 +98,8 @@ class Copy:
         self._is_on_time = True
         self._scheduled = 0
         """The step that a scheduler of `schedulers` had reached at the last adoption."""
-        self._next_row = 0
-        """The sample with which a stateful loader must continue."""
+        self._next_rows = {0}
+        """The samples with which a stateful loader may continue. Equal states may differ in this."""
         self._drawn: list[int] = []
         """The samples since this replica has adopted the global parameters."""
         self._marks = [0] * len(self._masks)
@@ -158,10 +158,10 @@ class Copy:
         """Require that a stateful loader continues. A peer may have drawn the batches of its next step."""
         if self._spec.loader != "stateful":
             return
-        skipped = (batches[0][0] - self._next_row) % self._spec.samples
-        allowed = (0, BATCH * len(batches) * self._may_be_dry)
-        _require(skipped in allowed, f"samples: the loader of {self._name} has skipped {skipped}")
-        self._next_row = batches[-1][-1] + 1
+        skipped = {(batches[0][0] - row) % self._spec.samples for row in self._next_rows}
+        allowed = {0, BATCH * len(batches) * self._may_be_dry}
+        _require(skipped & allowed, f"samples: the loader of {self._name} has skipped {skipped}")
+        self._next_rows = {batches[-1][-1] + 1}
 
     def offer(self, note: dict) -> Offer:
         fragment, drawn = (note["round"] - 1) % len(self._masks), len(self._drawn)
@@ -250,7 +250,7 @@ class Copy:
             self._script.get("progress", {}).update(deepcopy(source.state["progress"]))
             self._is_in_step, self._may_be_dry = source.is_in_step, True
             if not self._last and "progress" in self._script:  # A loader in use keeps its place.
-                self._next_row = source.next_row
+                self._next_rows = {row for one in found for row in one.next_rows}
 
     def _fits(self, moment: Moment, note: dict) -> bool:
         """Return whether a replica continues at the place in the round at which that moment was."""
@@ -275,7 +275,7 @@ class Copy:
         """Keep the script's state, which another replica may receive."""
         state = {name: part.state_dict() for name, part in self._parts.items()}
         state = deepcopy(state | {"progress": self._script.get("progress", {})})
-        place = self._last["round"], self._inner_steps, self._since, self._is_on_time, self._next_row
+        place = self._last["round"], self._inner_steps, self._since, self._is_on_time, self._next_rows
         self.moments.append(
             Moment(time, state, fingerprint_of(self._script, self._part_of), self._is_in_step, *place)
         )
