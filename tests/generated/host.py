@@ -27,6 +27,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from tests.generated.spec import PHASES, Fault, Spec
+from tests.support import alarms
 
 
 class Host:
@@ -426,6 +427,7 @@ def _flatten(value: object, name: str):
 def main() -> None:
     order = json.loads(sys.argv[1])
     os.chdir(order["folder"])
+    alarms.mark()
     # gloo's I/O thread spins if it preempts the script, which wastes most of a busy machine's time.
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     if "GENERATED_BUG" in os.environ:

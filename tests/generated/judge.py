@@ -20,6 +20,7 @@ from pathlib import Path
 from tests.generated import render
 from tests.generated.job import Broken, Job, Process, Refused, Torchrun
 from tests.generated.spec import BATCH, Spec
+from tests.support.alarms import false_alarms
 
 TOLERANCE = 1e-7
 """The scripts compute in float64. Some frameworks round a validation loss to float32."""
@@ -123,12 +124,10 @@ def _check_drift(job: Job) -> None:
 
 
 def _check_alarms(job: Job) -> None:
-    """Require that a right script is not warned of its schedulers or its collectives."""
-    for process in job.processes:
-        alarm = re.search(
-            r".*(is not in the replicated state|cannot reach the other replicas)", process.log()
-        )
-        _require(not alarm, f"false alarm: {alarm and alarm[0][:160]}")
+    """Require that a right script gets no warning, apart from those that describe its faults."""
+    output = "\n".join(process.log() for process in job.processes)
+    alarms = false_alarms(output, has_faults=bool(job.spec.faults))
+    _require(not alarms, f"false alarm: {alarms and alarms[0][:200]}")
 
 
 def _compare(job: Job, folder: Path) -> None:
