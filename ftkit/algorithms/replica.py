@@ -58,7 +58,7 @@ class _Pass:
     """Whether the pass averages its gradients; otherwise it only accumulates them."""
     buckets: list[Bucket]
     num_allreduces: int = 0
-    """The value of `WrapperInterface.num_allreduces` when the pass began."""
+    """The value of `Passes.num_allreduces` when the pass began."""
     arrived: set[int] = field(default_factory=set)
     """The ids of the parameters whose gradients are ready. A tensor's own hash is a slow Python call."""
     awaited: set[int] = field(default_factory=set)
@@ -561,7 +561,7 @@ class Replica:
 
     def _begin(self, number: int, parameter: torch.Tensor | None = None) -> _Pass:
         self._make_ready()
-        running = _Pass(number, self._fsdp_averages(parameter), self._buckets, self._runtime.num_allreduces)
+        running = _Pass(number, self._fsdp_averages(parameter), self._buckets, self._passes.num_allreduces)
         self._pass = running
         if running.averages:
             # FSDP2 and DDP reduce their last gradients in such a callback too, so queue ours from there.
@@ -653,7 +653,7 @@ class Replica:
         if running.number != OUTSIDE:
             # FSDP2 computes the gradients of other tensors than the sharded parameters.
             is_visible = not (self._hides_gradients or self._model.is_sharded)
-            self._skips_unused = is_visible and running.num_allreduces == self._runtime.num_allreduces
+            self._skips_unused = is_visible and running.num_allreduces == self._passes.num_allreduces
         expects_stale = running.nested or bool(running.skipped.seen)
         usage = Usage(self._manager, list(self._names), is_stale=is_stale, expects_stale=expects_stale)
         if usage.agree_to_resend():

@@ -288,8 +288,9 @@ class DiLoCo:
             self._allocator.put_back()
         else:
             self._round.since += 1
-        while self._hidden:
-            parameter, parameter.grad = self._hidden.popitem()
+        for parameter, gradient in self._hidden.items():
+            parameter.grad = gradient
+        self._hidden.clear()
         self._allocator.end_step()
         self._peers.note_inner_step()
         self._meter.end_inner_step()

@@ -47,7 +47,6 @@ class GlooManager:
         self.settings = Settings.resolve({})
         self.models: list[torch.nn.Module] = []
         self.starts = 0
-        self.num_allreduces = 0
         self.passes = Passes()
         self.state = StateRegistry()
         self.in_step = False
@@ -164,7 +163,7 @@ class GlooManager:
         return tuple(map(str, range(self._size)))
 
     def allreduce(self, tensor: torch.Tensor, *, average: bool = True) -> Collective:
-        self.num_allreduces += 1
+        self.passes.note_allreduce()
         return self.collectives.reduce(Collective(self.collectives, tensor, average=average))
 
     def reduce_bucket(

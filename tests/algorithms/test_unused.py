@@ -128,9 +128,9 @@ def run(
         for step in range(STEPS):
             manager.begin()
             model.zero_grad()
-            before = manager.num_allreduces
+            before = manager.passes.num_allreduces
             body(wrapped, 10 * step + manager.rank, call_of(step, manager.rank))
-            num_buckets = len(manager.sent) - (manager.num_allreduces - before)
+            num_buckets = len(manager.sent) - (manager.passes.num_allreduces - before)
             gradients = [None if p.grad is None else p.grad.clone() for p in model.parameters()]
             steps.append(Step(gradients, early[-1], num_buckets))
         assert not manager.errors

@@ -44,8 +44,6 @@ class WrapperInterface(StepInterface):
         self.remove_feature = step.quorums.features.remove
         self.measure = step.passes.norms.add
         self.check_shared = step.passes.norms.add_shared
-        self.num_allreduces = 0
-        """The number of calls of `allreduce` in all steps."""
         self._allreduce_begins = False
         """Whether the script leaves it to `allreduce` to begin its steps."""
         self._has_reduced_between = False
@@ -125,7 +123,7 @@ class WrapperInterface(StepInterface):
         An `operation` such as `torch.maximum` replaces the sum. The call then blocks.
         """
         is_between_steps = self._is_between_steps()
-        self.num_allreduces += 1
+        self._step.passes.note_allreduce()
         if operation is not None:
             return combine(self._step, tensor, operation)
         group = self._step.quorums.connections.data

@@ -89,6 +89,8 @@ class Passes:
         The value is a pair: the value of `step` when the metadata arrived, and a list with one entry per
         wrapper.
         """
+        self.num_allreduces = 0
+        """The number of the script's all-reduces in all steps."""
         self.norms = Norms()
         self.turns = turns or Turns()
         self.updates = Updates(self)
@@ -279,6 +281,10 @@ class Passes:
     def skip_gradients(self) -> None:
         """Record that this step computes no gradients. The replicas only agree on whether to commit it."""
         self.computes = False
+
+    def note_allreduce(self) -> None:
+        """Count an all-reduce of the script."""
+        self.num_allreduces += 1
 
     def note_bucket(self) -> None:
         """Record that a bucket of gradients is sent."""
