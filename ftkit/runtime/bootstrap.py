@@ -13,8 +13,8 @@ import re
 import socket
 import time
 import uuid
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
 
 import msgspec
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
@@ -49,8 +49,8 @@ _NO_ETCD = (
 
 _LEFT_EARLY = "this replica was asked to leave before it had joined the job"
 
-_starts = itertools.count()
-"""A counter of the `Manager` objects that this process has created."""
+_starts: defaultdict[tuple[int | None, int], Iterator[int]] = defaultdict(itertools.count)
+"""Counts the managers of each rank at each store, so that a later one reads no key of an earlier one."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
 """How many training runs this process has completed, for each (job name, replica id) pair.
@@ -100,7 +100,7 @@ class Bootstrap:
         """The address (host:port) of the rendezvous store of group rank 0."""
         self._group_store: Store | None = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
-        self._number = next(_starts)
+        self._number = next(_starts[None if agent_store() else settings.master_port, settings.group_rank])
         self.training = _trainings[settings.job, settings.replica_id]
         """How many training runs this process has completed before this one."""
         self.may_skip_training = False
