@@ -476,9 +476,10 @@ class Keeper:
         if self._is_ending or len(self._group.goodbyes) == self._group.size:
             return
         left = ", ".join(map(str, sorted(self._group.goodbyes)))
-        logger.warning(
-            "%s: rank %s has left the job, so the other ranks of its group leave too", self._name, left
-        )
+        # A script may end earlier on some ranks, for example while rank 0 saves the model.
+        is_orderly = all(goodbye.how == "left" for goodbye in self._group.goodbyes.values())
+        text = "%s: rank %s has left the job, so the other ranks of its group leave too"
+        logger.log(logging.INFO if is_orderly else logging.WARNING, text, self._name, left)
         self._group.deserted = True
         self._tell_all(ev.Leave(what=f"rank {left} of the group has left"))
         self._feed_goodbye()
