@@ -97,7 +97,13 @@ def _bytes(kind: type, tensor: torch.Tensor) -> object:
 
 def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
     where, shape = (like.device_mesh, like.placements), torch.Size(dist.shape)
-    return DTensor.from_local(tensor, *where, run_check=False, shape=shape, stride=dist.stride)
+    made = DTensor.from_local(tensor, *where, run_check=False, shape=shape, stride=dist.stride)
+    if (
+        like.device_mesh.get_coordinate() is None
+    ):  # torch has dropped the data, as this rank is not in the mesh.
+        with torch.no_grad():
+            made.to_local().set_(tensor)
+    return made
 
 
 _MISSING: Final = object()
