@@ -54,6 +54,7 @@ from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.settings import given
+from ftkit.config.torchft import with_torchft
 from ftkit.config.values import (
     DEFAULT_PORT,
     EMBEDDED,
@@ -136,6 +137,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "watch this provider's instance metadata, and leave in time after a preemption notice (default: off)"
     )
     add("--notices", type=argument(read_notices), metavar="{aws,azure,gcp,gcp:SECONDS}", help=text)
+    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
     add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",
@@ -183,6 +185,7 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME, DERIVED_NAME)
     }
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
+    environ |= with_torchft(environ) if args.torchft else {}
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
     if args.rdzv_id:
         environ["TORCHELASTIC_RUN_ID"] = args.rdzv_id
