@@ -911,6 +911,11 @@ def wait_for_group(manager: Manager) -> None:
     manager._engine.step.wait_for_group()
 
 
+def register_with_job(manager: Manager) -> None:
+    """Register this replica in etcd, without asking for a quorum."""
+    manager._driver.join_job()
+
+
 def train_locally(manager: Manager, allocator: object) -> Peers:
     """Switch a manager to LocalSGD or DiLoCo, and return the interface for their background thread."""
     return manager._engine.train_locally(allocator)

@@ -26,7 +26,7 @@ from ftkit.local.diloco import DiLoCo
 from ftkit.local.local_sgd import LocalSGD
 from ftkit.torchft.arguments import WorldSizeMode
 from ftkit.torchft.managed import ManagedProcessGroup
-from ftkit.torchft.refusals import CONFIGURED, MISSING, refusal, refuses
+from ftkit.torchft.refusals import CONFIGURED, MISSING, missing, refuses
 from ftkit.torchft.replica import Manager
 from ftkit.torchft.transports import HTTPTransport, PGTransport
 from ftkit.torchft.wrappers import DistributedDataParallel, DistributedSampler, Optimizer
@@ -100,7 +100,7 @@ PureDistributedDataParallel = DistributedDataParallel
 def install() -> dict[str, str]:
     """Make `import torchft` give ftkit in this process, and return the variables that do so in another one.
 
-    Call this before the program imports torchft. The flag `--torchft` of `ftkit launch` sets those variables.
+    Call this before the program imports torchft. The launchers' flag `--torchft` sets those variables.
 
     Raises:
         ConfigError: the real torchft has already been imported.
@@ -118,4 +118,4 @@ def __getattr__(name: str) -> Any:
         return sys.modules[__name__]
     if name not in MISSING:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return refusal(name, MISSING[name])
+    return missing(name)

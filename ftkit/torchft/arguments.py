@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import enum
 import functools
+import socket
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 from urllib.parse import parse_qsl
 
-from ftkit.config import child_environment
+from ftkit.config import child_environment, is_set
 from ftkit.errors import ConfigError
 from ftkit.torchft.refusals import LIGHTHOUSE
 
@@ -95,6 +96,10 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
         if address := lighthouse or environ.get("TORCHFT_LIGHTHOUSE"):
             settings["etcd"], _, query = str(address).partition("?")
             _add_options(settings, dict(parse_qsl(query)))
+        port = settings.get("master_port") or environ.get("MASTER_PORT")
+        if port and not (settings.get("replica_id") or is_set("replica_id")):
+            # torchft needs no name. The groups of one host differ in the port of their store.
+            settings["replica_id"] = f"{socket.gethostname()}-{port}"
     return settings
 
 

@@ -6,11 +6,13 @@ A manager takes the wrapped group, so none of this code runs in a training step.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partialmethod
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
@@ -18,31 +20,72 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from torch.futures import Future
 
 from ftkit.config import Settings
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import base, gloo, nccl
 from ftkit.groups.store import RendezvousStore, split_address
 from ftkit.groups.torch_inside import Store, TCPStore
+from ftkit.runtime.state.tree import tensors_in
 
 _MINUTE = timedelta(seconds=60)
 
 
-class Works(dist.Work):
-    """A torch `Work` that ends when all the given operations have ended."""
+class TorchGroupError(GroupError, RuntimeError):
+    """A `GroupError` for programs that catch RuntimeError, which is what torch's groups raise."""
 
-    def __init__(self, *parts: Any) -> None:
+
+class RendezvousTimeoutError(TorchGroupError, TimeoutError):
+    """The members of a new group have not all arrived in time."""
+
+
+class Works(dist.Work):
+    """A torch `Work` that ends when all the given operations have ended.
+
+    With `on_error`, a failure does not raise, and that function receives the error.
+    """
+
+    def __init__(self, *parts: Any, on_error: Callable[[Exception], None] | None = None) -> None:
         super().__init__()
         self._parts = parts
+        self._on_error = on_error
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except GroupError as error:
+            if self._on_error is None:
+                raise TorchGroupError(str(error)) from error
+            self._on_error(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for each operation. torch passes a `timeout` of zero for no limit."""
         for part in self._parts:
-            part.wait(timeout or None)
+            with self._reporting():
+                part.wait(timeout or None)
         return True
 
     def get_future(self) -> Future[Any]:
-        """Return a future of the list of the operations' results."""
-        futures = [part.get_future() for part in self._parts]
-        return torch.futures.collect_all(futures).then(lambda _: [one.value() for one in futures])
+        """Return a future of the list of the operations' output tensors."""
+        futures = [_future_of(part) for part in self._parts]
+
+        def outputs(_: object) -> list[torch.Tensor]:
+            with self._reporting():
+                return list(tensors_in([one.value() for one in futures]))
+            return []
+
+        # Only a single future keeps the order of its CUDA streams.
+        return (futures[0] if len(futures) == 1 else torch.futures.collect_all(futures)).then(outputs)
+
+
+def _future_of(work: Any) -> Future[Any]:
+    """Return a work's future. gloo has none for its reduce-scatter, so the call then waits for the work."""
+    try:
+        return cast(Future[Any], work.get_future())
+    except RuntimeError:
+        done: Future[Any] = Future()
+        Works(work).wait()
+        done.set_result([])
+        return done
 
 
 @dataclass
@@ -98,13 +141,21 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def __init__(self, timeout: timedelta | float = _MINUTE, pg: Any = None) -> None:
         super().__init__()
-        self.parent: base.ProcessGroup = self._kind(timeout) if pg is None else unwrapped(pg)
+        self.parent = self._kind(timeout) if pg is None else pg
+        self._group: base.ProcessGroup = unwrapped(self.parent)
         self._store: RendezvousStore | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name == "parent":
             raise AttributeError(name)
         return getattr(self.parent, name)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({f'pg={self.parent!r}' if self._wraps_wrapper else ''})"
+
+    @property
+    def _wraps_wrapper(self) -> bool:
+        return self.parent is not self._group
 
     def __enter__(self) -> ProcessGroupWrapper:
         return self
@@ -127,8 +178,22 @@ class ProcessGroupWrapper(ProcessGroup):
     ) -> None:
         """Connect the ranks through the store at `host:port/prefix`. The other arguments only label logs."""
         address, _, prefix = store_addr.partition("/")
-        limit_s = timeout_s or self.parent.timeout_s
-        self.parent.configure(address, prefix or replica_id, rank, world_size, timeout_s=limit_s)
+        limit_s = timeout_s or self._group.timeout_s
+        self._connect(address, prefix or replica_id, rank, world_size, limit_s)
+
+    def _connect(self, address: str, prefix: str, rank: int, size: int, limit_s: float) -> None:
+        """Form the group. All ways to configure it end here, so a wrapped group learns of each."""
+        if self._wraps_wrapper:
+            self.parent._connect(address, prefix, rank, size, limit_s)
+            return
+        began = time.monotonic()
+        try:
+            self._group.configure(address, prefix, rank, size, timeout_s=limit_s)
+        except GroupError as error:
+            if time.monotonic() - began < limit_s:
+                raise TorchGroupError(str(error)) from error
+            why = f"the rendezvous has timed out after {limit_s:g} seconds: {error}"
+            raise RendezvousTimeoutError(why) from error
 
     def get_reconfigure_handle(self) -> str:
         """Return the text that identifies this member in `reconfigure`. It contains a secret."""
@@ -149,37 +214,37 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Set the time limit of the collectives, from the next reconfiguration on."""
-        self.parent.timeout_s = timeout.total_seconds()
+        self._group.timeout_s = timeout.total_seconds()
 
     def set_rank_info(self, *labels: object, **named: object) -> None:
         """Do nothing, because ftkit labels its logs itself."""
 
     def rank(self) -> int:
         """Return this process's rank in the current group."""
-        return self.parent.rank
+        return self._group.rank
 
     def size(self) -> int:
         """Return the number of ranks in the current group."""
-        return self.parent.size
+        return self._group.size
 
     def errored(self) -> Exception | None:
         """Return the error that has made the current group unusable, if any."""
-        error = self.parent.errored()
+        error = self._group.errored()
         return error and RuntimeError(f"the process group is aborted: {error}")
 
     def abort(self, errored: bool = True) -> None:
         """Make all pending collectives fail immediately."""
-        self.parent.abort()
+        self._group.abort()
 
     def shutdown(self) -> None:
         """Close the connections to the peers. The group may be configured again."""
-        self.parent.abort("the process group is shut down")
+        self._group.abort("the process group is shut down")
         store, self._store = self._store, None
         if store is not None:
             store.close()
 
     def _call(self, collective: str, *args: Any, opts: Any = None) -> dist.Work:
-        return self.parent.call_backend(collective, *args, *([] if opts is None else [opts]))
+        return Works(self._group.call_backend(collective, *args, *([] if opts is None else [opts])))
 
     allgather: Any = partialmethod(_call, "allgather")
     allreduce: Any = partialmethod(_call, "allreduce")
@@ -190,32 +255,32 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def barrier(self, opts: Any = None) -> dist.Work:
         """Start a barrier."""
-        return self.parent.call_backend("barrier", opts or dist.BarrierOptions())
+        return self._call("barrier", opts or dist.BarrierOptions())
 
     def broadcast_one(self, tensor: torch.Tensor, root: int) -> dist.Work:
         """Copy the tensor of rank `root` to all ranks."""
-        return self.parent.broadcast(tensor, root)
+        return Works(self._group.broadcast(tensor, root))
 
     def allgather_into_tensor_coalesced(
         self, output_tensors: Sequence[torch.Tensor], input_tensors: Sequence[torch.Tensor], opts: Any = None
     ) -> dist.Work:
         """Gather each input of all ranks into the output of the same index."""
-        return Works(*map(self.parent.allgather_into_tensor, output_tensors, input_tensors))
+        return Works(*map(self._group.allgather_into_tensor, output_tensors, input_tensors))
 
     def reduce_scatter_tensor_coalesced(  # type: ignore[override]  # torchft has other keywords.
         self, output_tensors: Sequence[torch.Tensor], input_tensors: Sequence[torch.Tensor], opts: Any
     ) -> dist.Work:
         """Reduce each input across all ranks, and give this rank its chunk of the result."""
         pairs = zip(output_tensors, input_tensors, strict=True)
-        return Works(*(self.parent.reduce_scatter_tensor(*pair, opts.reduceOp) for pair in pairs))
+        return Works(*(self._group.reduce_scatter_tensor(*pair, opts.reduceOp) for pair in pairs))
 
     def send(self, tensors: list[torch.Tensor], dst_rank: int, tag: int = 0) -> dist.Work:
         """Send a tensor to another rank."""
-        return self.parent.send(tensors, dst_rank, tag)
+        return Works(self._group.send(tensors, dst_rank, tag))
 
     def recv(self, tensors: list[torch.Tensor], src_rank: int, tag: int = 0) -> dist.Work:
         """Receive a tensor from another rank, in place."""
-        return self.parent.recv(tensors, src_rank, tag)
+        return Works(self._group.recv(tensors, src_rank, tag))
 
 
 class ProcessGroupGloo(ProcessGroupWrapper):
@@ -228,10 +293,50 @@ class ProcessGroupNCCL(ProcessGroupWrapper):
     _kind = nccl.ProcessGroupNCCL
 
 
+class ProcessGroupDummy(ProcessGroupWrapper):
+    """A group of this process alone, for tests. It works without `reconfigure`, and counts those calls."""
+
+    def __init__(self, rank: int, world: int) -> None:
+        if (rank, world) != (0, 1):
+            raise ConfigError(f"ProcessGroupDummy is rank 0 of 1, and cannot be rank {rank} of {world}")
+        super().__init__()
+        self.reconfigure_count = 0
+        self._group.configure(dist.HashStore(), "", rank, world)  # type: ignore[attr-defined]
+
+    def _connect(self, *_: object) -> None:  # type: ignore[override]
+        self.reconfigure_count += 1
+
+
+class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
+    """A group that records a failed all-reduce instead of raising, and then skips all-reduces."""
+
+    def __init__(self, pg: Any) -> None:
+        super().__init__(pg=pg)
+        self._error: Exception | None = None
+
+    def _connect(self, *given: Any) -> None:  # type: ignore[override]
+        self._error = None
+        super()._connect(*given)
+
+    def report_error(self, e: Exception) -> None:
+        """Record an error, so that the following all-reduces do nothing."""
+        self._error = e
+
+    def error(self) -> Exception | None:
+        """Return the error that has been recorded since the group was formed, if any."""
+        return self._error
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> dist.Work:
+        """Reduce each tensor in place. After an error, their values are undefined."""
+        if self._error is not None:
+            return Works(on_error=self.report_error)
+        return Works(self._group.call_backend("allreduce", tensors, opts), on_error=self.report_error)
+
+
 def unwrapped(group: Any) -> Any:
     """Return ftkit's own group for one of torchft's."""
     if isinstance(group, ProcessGroupWrapper):
-        return group.parent
+        return unwrapped(group.parent)
     if isinstance(group, dist.ProcessGroup):
         raise ConfigError("ftkit cannot abort torch's own groups; pass ProcessGroupGloo or ProcessGroupNCCL")
     return group

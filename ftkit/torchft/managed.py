@@ -17,7 +17,7 @@ _REFUSED = (
 )
 
 
-@refuses(f"it offers only all-reduces, and {MESH}", _REFUSED)
+@refuses(f"this group does not support {{name}}, but only all-reduces, and {MESH}", _REFUSED)
 class ManagedProcessGroup(ProcessGroup):
     """A `group` for all-reduces over the replicas of the current step, or between steps of the last one.
 

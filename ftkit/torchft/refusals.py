@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
+from types import GenericAlias
 from typing import NoReturn, TypeVar
 
 from ftkit.errors import ConfigError
@@ -10,16 +12,15 @@ from ftkit.errors import ConfigError
 T = TypeVar("T")
 
 MESH = "replicas are not a mesh dimension; shard over the ranks of a group, then call `ftkit.replicate`"
-SWITCH = "call `ftkit.torchft.install()`, or pass --torchft to `ftkit launch`, and import from `torchft`"
+SWITCH = "call `ftkit.torchft.install()`, or pass --torchft to the launcher, and import from `torchft`"
 LIGHTHOUSE = f"there is no lighthouse: replicas find each other through etcd (FTKIT_ETCD); or {SWITCH}"
 _MEMBERSHIP = "ftkit has no such service; `ftkit.Membership` gives a process the quorum"
 
-_WRAPPERS = "`Manager` accepts a plain process group and catches its errors"
 CONFIGURED = f"the manager configures its group; without one, call `configure`; or {SWITCH}"
 
 MISSING = {
     "CheckpointTransport": "derive a transport of your own from `transport.Transport`",
-    "ErrorSwallowingProcessGroupWrapper": _WRAPPERS,
+    "ErrorSwallowingProcessGroupWrapper": f"`Manager` catches the errors of its group; or {SWITCH}",
     "ExceptionWithTraceback": "errors are raised or logged directly",
     "FakeProcessGroupWrapper": "for single-process tests, use `Manager(alone=True)`",
     "LighthouseClient": _MEMBERSHIP,
@@ -30,7 +31,7 @@ MISSING = {
     "ManagerServer": _MEMBERSHIP,
     "ProcessGroupBaby": "ftkit aborts a process group without a subprocess; derive from `ProcessGroup`",
     "ProcessGroupBabyXCCL": "XPUs are not supported",
-    "ProcessGroupDummy": "for single-process tests, use `Manager(alone=True)`",
+    "ProcessGroupDummy": f"for single-process tests, use `Manager(alone=True)`; or {SWITCH}",
     "ProcessGroupWrapper": SWITCH,
     "ProcessGroupXCCL": "XPUs are not supported",
     "Quorum": _MEMBERSHIP,
@@ -59,21 +60,36 @@ MISSING = {
 """The torchft names that ftkit does not implement, each with the advice for its error message."""
 
 
+class UnsupportedError(ConfigError, NotImplementedError):
+    """The program has used something that ftkit lacks. torch reports that as a RuntimeError too."""
+
+
 def refusal(name: str, advice: str) -> Callable[..., NoReturn]:
     """Return a function that raises an error about `name`."""
 
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise ConfigError(f"{name} is not in ftkit: {advice} (docs/torchft.md)")
+        raise UnsupportedError(f"{name} is not in ftkit: {advice} (docs/torchft.md)")
 
     return refuse
 
 
+@functools.cache
+def missing(name: str) -> object:
+    """Return the stand-in for a name in `MISSING`. A class may appear in annotations and as a base class."""
+    refuse = refusal(name, MISSING[name])
+    members = {"__new__": refuse, "__class_getitem__": classmethod(GenericAlias)}
+    return type(name, (), members) if name[0].isupper() else refuse
+
+
 def refuses(advice: str, names: str) -> Callable[[type[T]], type[T]]:
-    """Return a class decorator that adds torchft's methods `names`, each of which raises an error."""
+    """Return a class decorator that adds torchft's methods `names`, each of which raises an error.
+
+    In `advice`, `{name}` stands for the method's name.
+    """
 
     def decorate(kind: type[T]) -> type[T]:
         for name in names.split():
-            setattr(kind, name, refusal(f"{kind.__name__}.{name}", advice))
+            setattr(kind, name, refusal(f"{kind.__name__}.{name}", advice.format(name=name)))
         return kind
 
     return decorate

@@ -47,6 +47,12 @@ class Manager(ours.Manager):
         self._warned: set[str] = set()
         for name in NOT_NEEDED.keys() & given.keys():
             logger.info("the Manager argument %s is not needed: %s", name, NOT_NEEDED[name])
+        if settings.get("max_retries", 0) is None:
+            self._warn(
+                f"max_retries=None does not lift the limit of {self.settings.max_retries} failed steps"
+            )
+        if getattr(settings.get("transport"), "timeout", None) is not None:
+            logger.info("the timeout of checkpoint_transport is not needed: `heal_timeout` limits a heal")
         for message in ignored_variables(is_switched=self._is_switched):
             self._warn(message)
 

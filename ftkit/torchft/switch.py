@@ -1,27 +1,31 @@
 """Build the modules that `import torchft` gives once the switch is on.
 
 They have the names of `ftkit.torchft`, except where that package has released a behavior that differs from
-torchft's. This module defines those.
+torchft's. This module defines the manager and the optimizer among those.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
+from numbers import Real
 from typing import Any
 
 import torch
 
 import ftkit.torchft
 from ftkit.errors import ConfigError
-from ftkit.local import diloco, local_sgd
 from ftkit.manager import state_of
 from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
+from ftkit.runtime.state.tree import map_tensors
 from ftkit.torchft import groups, replica
 from ftkit.torchft.lighthouse import LighthouseServer
+from ftkit.torchft.local_training import DiLoCo, LocalSGD
 
-_GROUPS = "~parameter groups"
+_GROUPS = "parameter groups"
 
 
 class Manager(replica.Manager):
@@ -42,34 +46,42 @@ class Optimizer(torch.optim.Optimizer):
     """An optimizer that only begins each step and votes on it, as torchft's does.
 
     Unlike ftkit's wrapper, it averages no gradient, and the replicas compare the optimizer only once this
-    wrapper begins a step. torchtitan relies on that, because it also creates the wrapper under DiLoCo, and
-    around an optimizer that calls the wrapper.
+    wrapper begins a step. torchtitan 0.3 relies on that, because it also creates the wrapper under DiLoCo,
+    and around an optimizer that calls the wrapper.
 
-    A joiner receives the parameter groups' current numbers, such as the learning rate. torchtitan's own state
-    has those of its start, because it caches the optimizer's `state_dict`.
+    A joiner receives the parameter groups' current numbers, such as the learning rate. That release's
+    own state has those of its start, because it caches the optimizer's `state_dict`.
     """
 
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
         self.manager = manager
         self.optim = optim
         self._is_declared = False
+        self._received: Any = None
         state = state_of(manager)
-        # The parts of a state are loaded in the order of their names, so this one follows the script's.
         number = sum(name.startswith(_GROUPS) for name in state.names)
         state.register(f"{_GROUPS} {number}", self._load_groups, self._save_groups)
+        state.around_load.append(self._groups_last)
 
     def _groups(self) -> list[dict[str, Any]]:
         return [group for member in members_of(self.optim) for group in member.param_groups]
 
-    def _save_groups(self) -> list[dict[str, Any]]:
-        return [
-            {key: value for key, value in group.items() if type(value) in (int, float)}
-            for group in self._groups()
-        ]
+    def _save_groups(self) -> object:
+        """Return copies, because a heal writes into them, and the script may overwrite the originals."""
+        numbers = [{key: one for key, one in group.items() if _is_numbers(one)} for group in self._groups()]
+        return map_tensors(numbers, lambda tensor: tensor.detach().clone())
 
     def _load_groups(self, saved: Any) -> None:
-        for group, numbers in zip(self._groups(), saved, strict=True):
-            group.update(numbers)
+        self._received = saved
+
+    @contextmanager
+    def _groups_last(self) -> Iterator[None]:
+        """Apply the received numbers after the script's own state, in whichever order the parts load."""
+        self._received = None
+        yield
+        if self._received is not None:
+            for group, numbers in zip(self._groups(), self._received, strict=True):
+                group.update({key: _replaced(group.get(key), value) for key, value in numbers.items()})
 
     def __getattr__(self, name: str) -> Any:
         if name == "optim":
@@ -107,37 +119,28 @@ class Optimizer(torch.optim.Optimizer):
         self.optim.load_state_dict(state_dict)
 
 
-def _as_one_state(manager: Manager) -> Manager:
-    """Combine all registered callbacks into the one pair that local training sends to a joiner."""
-    state = state_of(manager)
-    names = [name for name in state.names if name != "ftkit"]
-    if names not in ([], ["user"]) and not state.objects.by_name:
-        parts = {name: part for name in names if (part := state.take(name))}
-
-        def load(saved: Any) -> None:
-            for name, (load_part, _) in parts.items():
-                load_part(saved[name])
-
-        state.register("user", load, lambda: {name: save() for name, (_, save) in parts.items()})
-    return manager
+def _is_numbers(value: object) -> bool:
+    """Return whether a value is a number, a tensor with one number, or a tuple of these, such as `betas`."""
+    if isinstance(value, tuple):
+        return all(map(_is_numbers, value))
+    if isinstance(value, torch.Tensor):
+        return value.numel() == 1
+    return isinstance(value, Real) and not isinstance(value, bool)
 
 
-class DiLoCo(diloco.DiLoCo):
-    """DiLoCo with torchft's merge, which drops the updates that a replica makes during a round."""
-
-    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
-        super().__init__(_as_one_state(manager), *first, **{"keep_overlap": False} | given)
-
-
-class LocalSGD(local_sgd.LocalSGD):
-    """LocalSGD for a manager with any number of state callbacks."""
-
-    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
-        super().__init__(_as_one_state(manager), *first, **given)
+def _replaced(own: Any, received: Any) -> Any:
+    """Return the received numbers. A tensor is filled in place, because a CUDA graph may read its memory."""
+    if isinstance(own, tuple) and isinstance(received, tuple):
+        return tuple(map(_replaced, own, received))
+    if isinstance(own, torch.Tensor) and isinstance(received, torch.Tensor):
+        own.detach().copy_(received)
+        return own
+    return received
 
 
 _REPLACED = {
     "DiLoCo": DiLoCo,
+    "ErrorSwallowingProcessGroupWrapper": groups.ErrorSwallowingProcessGroupWrapper,
     "LighthouseServer": LighthouseServer,
     "LocalSGD": LocalSGD,
     "Manager": Manager,
@@ -146,6 +149,7 @@ _REPLACED = {
     "ProcessGroup": groups.ProcessGroup,
     "ProcessGroupBabyGloo": groups.ProcessGroupGloo,
     "ProcessGroupBabyNCCL": groups.ProcessGroupNCCL,
+    "ProcessGroupDummy": groups.ProcessGroupDummy,
     "ProcessGroupGloo": groups.ProcessGroupGloo,
     "ProcessGroupNCCL": groups.ProcessGroupNCCL,
     "ProcessGroupWrapper": groups.ProcessGroupWrapper,

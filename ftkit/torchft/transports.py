@@ -1,20 +1,23 @@
 """Offer torchft's checkpoint transports over the package `transport`.
 
 Each is the text of the setting `transport`, because a manager sends its state itself. Without a manager,
-their methods move any state between processes, as tensors and JSON. A DTensor can only be received into a
-state that has one of the same sharding, because no pickle describes its mesh.
+their methods move any state between processes, as tensors and JSON. A process can only receive a DTensor if
+it has one of the same sharding, because no pickle describes the mesh.
 """
 
 from __future__ import annotations
 
+import gc
 import logging
 import secrets
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any, Generic, TypeVar, cast
 
 import torch
+from torch.distributed.tensor import DTensor
 
 import transport
 from ftkit.config import Settings
@@ -22,6 +25,7 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.base import ProcessGroup
 from ftkit.torchft.groups import unwrapped
 from transport.pg import TAGS, Group
+from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -29,6 +33,15 @@ T = TypeVar("T")
 _HEADER_BYTES = 1024
 _TAG = TAGS - 1
 """The tag of the messages that announce and confirm a transfer. The transfer itself uses other tags."""
+
+
+def _own_shardings() -> Examples:
+    """Return this process's DTensors, except those whose sharding fits several meshes of one shape."""
+    found: dict[object, dict[object, DTensor]] = {}
+    for one in gc.get_referrers(DTensor):  # An instance refers to its class.
+        if issubclass(type(one), DTensor):
+            found.setdefault((one.device_mesh.shape, one.placements), {})[one.device_mesh] = one
+    return Examples([one for by_mesh in found.values() if len(by_mesh) == 1 for one in by_mesh.values()])
 
 
 class _Setting(str):
@@ -53,15 +66,19 @@ class HTTPTransport(_Setting, Generic[T]):
         """The default limit of a transfer without a manager."""
         self._token = secrets.token_hex(16)
         self._server: transport.HTTPTransport | None = None
+        self._opening = threading.Lock()
         self._last: Any = None
+        self._served: int | None = None
+        """The step whose state is being served, if any."""
 
     def _open(self, token: str) -> transport.HTTPTransport:
         bind, host = Settings.resolve(group_rank=0, group_world_size=1).address_rule.find()
         return self._kind(token=token, hides_token=True, bind=bind, advertise=host)
 
     def _serving(self) -> transport.HTTPTransport:
-        self._server = self._server or self._open(self._token)
-        return self._server
+        with self._opening:  # One thread may send while another asks for the metadata.
+            self._server = self._server or self._open(self._token)
+            return self._server
 
     def _seconds(self, timeout: timedelta | float | None) -> float:
         limit = self.timeout if timeout is None else timeout
@@ -83,17 +100,27 @@ class HTTPTransport(_Setting, Generic[T]):
     def allow_checkpoint(self, step: int) -> None:
         """Serve the last state again, as that of `step`."""
         self._serving().publish(str(step), self._last)
+        self._served = step
 
     def disallow_checkpoint(self) -> None:
         """Stop serving the state, so that it may be changed."""
-        if self._server is not None:
+        if self._server is not None and self._served is not None:
             self._server.withdraw()
+        self._served = None
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta | None = None) -> T:
         """Return the state of `step` from the transport whose `metadata` is given."""
         address, _, token = metadata.rpartition("#")
         with closing(self._open(token)) as client:
-            return cast(T, client.fetch([address], str(step), None, deadline_s=self._seconds(timeout)))
+            return self._fetch(client, address, step, None, self._seconds(timeout))
+
+    @staticmethod
+    def _fetch(client: transport.HTTPTransport, address: str, step: int, into: object, limit_s: float) -> T:
+        into = _own_shardings() if into is None else into
+        try:
+            return cast(T, client.fetch([address], str(step), into, deadline_s=limit_s))
+        except transport.TransportTimeout as error:
+            raise transport.TransportTimeout(f"the transfer of step {step} has timed out: {error}") from error
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop serving. A manager closes its own transport."""
@@ -145,7 +172,7 @@ class PGTransport(HTTPTransport[T]):
         try:
             begin(message, peer, _TAG).wait(timedelta(seconds=limit_s))
         except GroupError as error:
-            self._group.abort("a state transfer has failed")  # The message must not meet a later one.
+            self._group.abort(f"a state transfer has failed: {error}")  # No message may meet a later one.
             raise RuntimeError(f"the state transfer with rank {peer} has failed: {error}") from error
         return bytes(message.tolist()).decode().strip()
 
@@ -155,13 +182,14 @@ class PGTransport(HTTPTransport[T]):
         """Send a state to these ranks of the group, and return when all have it."""
         limit_s, name = self._seconds(timeout), secrets.token_hex(8)
         with self._over_group(self._serving(), name):
-            self._serving().publish(str(step), state_dict)
+            super().send_checkpoint(dst_ranks, step, state_dict)
             try:
                 for rank in dst_ranks:
                     self._message(self._group.send, rank, limit_s, f"{step} {name} {self.metadata()}")
                     self._message(self._group.recv, rank, limit_s)
             finally:
                 self.disallow_checkpoint()
+                self._last = None
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta | None = None) -> T:
         """Return the state that rank `src_rank` of the group sends."""
@@ -172,6 +200,6 @@ class PGTransport(HTTPTransport[T]):
             if sent != str(step):
                 raise ConfigError(f"rank {src_rank} has sent the state of step {sent}, not of step {step}")
             with closing(self._open(token)) as client, self._over_group(client, name):
-                return cast(T, client.fetch([address], sent, self._into(), deadline_s=limit_s))
+                return self._fetch(client, address, step, self._into(), limit_s)
         finally:
             self._message(self._group.send, src_rank, limit_s)

@@ -81,3 +81,5 @@ class DistributedSampler(TorchSampler[Any]):
             rank=(dist.get_rank() if rank is None else rank) + ranks * group,
             **options,
         )
+        self.global_rank = self.rank
+        self.global_world_size = self.num_replicas

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -201,26 +203,31 @@ def test_the_groups_and_transports_take_torchfts_calls_without_a_manager() -> No
     source.shutdown()
 
 
-def test_a_joiner_gets_the_current_rate_although_the_script_sends_a_cached_optimizer_state() -> None:
+@pytest.mark.parametrize("name", ["user", "~sorts last"])
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_a_joiner_gets_the_current_rate_although_the_script_sends_a_cached_optimizer_state(
+    kind, name
+) -> None:
     """torchtitan caches that state at its start, so its joiner's first update had the first step's rate."""
 
     def replica(rate, received=None):
         model = torch.nn.Linear(1, 1)
-        inner = torch.optim.SGD(model.parameters(), lr=0.1)
-        cached = inner.state_dict()
+        inner = torch.optim.Adam(model.parameters(), lr=kind(0.5))
+        cached = copy.deepcopy(inner.state_dict())
         with switch.Manager(alone=True, handle_sigterm=False) as manager:
             optimizer = switch.Optimizer(manager, inner)
-            manager.set_state_dict_fns(inner.load_state_dict, lambda: cached)
+            manager.register_state_dict_fn(name, inner.load_state_dict, lambda: cached)
             optimizer.zero_grad()
             optimizer.step()
-            inner.param_groups[0]["lr"] = rate
+            inner.param_groups[0].update(lr=kind(rate), betas=(rate, 0.9))
             state = state_of(manager)
             assert state.optimizers() == [inner], "the replicas must compare it"
             if received is not None:
                 state.load(received)
-            return state.save(), inner.param_groups[0]["lr"]
+            return state.save(), inner.param_groups[0]
 
-    assert replica(0.1, received=replica(0.03)[0])[1] == 0.03
+    group = replica(0.5, received=replica(0.25)[0])[1]
+    assert (group["lr"], type(group["lr"]), group["betas"]) == (0.25, type(kind(0.5)), (0.25, 0.9))
 
 
 def test_local_training_takes_torchfts_merge_and_several_callbacks_only_under_the_switch() -> None:
@@ -235,3 +242,99 @@ def test_local_training_takes_torchfts_merge_and_several_callbacks_only_under_th
             assert isinstance(local, ftkit.DiLoCo)
             assert local._global._keep_overlap == keeps
             assert sorted(local._script.save()) == ([] if keeps else ["a", "b"])
+
+
+def test_local_training_under_the_switch_refuses_a_step_that_would_not_join() -> None:
+    """The replica would otherwise train alone for ever."""
+    model = torch.nn.Linear(1, 1)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    stored = inner.step
+    with (
+        switch.Manager(alone=True, handle_sigterm=False) as manager,
+        switch.LocalSGD(manager, model, inner, 2),
+    ):
+        with pytest.raises(ConfigError, match="stored before"):
+            stored()
+        scheduler = torch.optim.lr_scheduler.StepLR(inner, 1)  # It wraps the method too.
+        for _ in range(4):
+            model(torch.ones(1)).backward()
+            inner.step()
+            scheduler.step()
+        assert manager.current_step() == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+def test_a_replica_that_starts_late_holds_up_no_round_and_still_gets_the_result(
+    etcd_url: str, job: str
+) -> None:
+    """Its callbacks need the name that `with` binds, as those of torchft's own programs do."""
+    has_entered, may_step = threading.Event(), threading.Event()
+
+    def train(name: str) -> list[float]:
+        model, is_late = torch.nn.Linear(2, 1), name == "late"
+        inner, bound = torch.optim.SGD(model.parameters(), lr=0.1), []
+
+        def load(state: dict) -> None:
+            assert bound
+            inner.load_state_dict(state)
+
+        options = {"replica_id": name, "etcd": etcd_url, "job": job, "handle_sigterm": False}
+        with (
+            switch.Manager(None, load, inner.state_dict, 1, **options) as manager,
+            switch.LocalSGD(manager, model, inner, 2) as local,
+        ):
+            bound.append(local)
+            if is_late:
+                has_entered.set()
+            assert (may_step if is_late else has_entered).wait(DEADLINE_S)
+            while manager.current_step() < 3:
+                inner.zero_grad()
+                model(torch.ones(2)).backward()
+                inner.step()
+            may_step.set()
+        return model.weight.tolist()
+
+    with ThreadPoolExecutor(2) as pool:
+        early, late = pool.map(train, ["early", "late"])
+    assert early == late
+
+
+def test_a_failed_collective_raises_a_runtime_error_unless_the_wrapper_swallows_it() -> None:
+    group, tensor = groups.ProcessGroupGloo(), torch.ones(1)
+    with pytest.raises(RuntimeError, match="not configured"):
+        group.allreduce([tensor], dist.ReduceOp.SUM).wait()
+    with groups.ErrorSwallowingProcessGroupWrapper(group) as wrapper:
+        assert wrapper.allreduce([tensor], dist.ReduceOp.SUM).wait()
+        assert "not configured" in str(wrapper.error())
+        wrapper.reconfigure(groups.ReconfigureOptions(1, [wrapper.get_reconfigure_handle()]))
+        assert wrapper.allreduce([tensor], dist.ReduceOp.SUM).get_future().wait() == [tensor]
+        assert wrapper.error() is None
+
+
+def test_under_the_switch_the_unnamed_groups_of_one_host_get_different_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    first, second = (translate((), {"store_port": port}, is_switched=True) for port in (1, 2))
+    assert first["replica_id"] != second["replica_id"]
+    monkeypatch.setenv("FTKIT_REPLICA_ID", "named")
+    assert "replica_id" not in translate((), {"store_port": 1}, is_switched=True)
+
+
+def test_a_missing_class_may_be_a_base_class_and_an_annotation() -> None:
+    class Own(torchft.CheckpointTransport[dict]):
+        client: torchft.LighthouseClient | None
+
+    assert torchft.LighthouseClient | None
+    with pytest.raises(ConfigError, match="CheckpointTransport is not in ftkit"):
+        Own()
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_ftkit_run_has_the_switch_too(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("import torchft; print('from', torchft.Manager.__module__)")
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
+    running = Running(["run", "--torchft", "--standalone", "train.py"], tmp_path, kept)
+    assert running.wait(110) == 0, running.text
+    assert "from ftkit.torchft.switch" in running.text

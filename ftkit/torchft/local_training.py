@@ -1,0 +1,167 @@
+"""Give DiLoCo and LocalSGD the behavior that torchft's programs rely on, under the switch.
+
+torchft calls a program's state callbacks only within a step of the inner optimizer, and a replica holds up no
+peer before its first step. A replica therefore joins in its first inner step, and not in `__enter__`.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from types import MethodType
+from typing import Any
+
+import torch
+
+from ftkit.errors import AlreadyFinished, ConfigError, EtcdError
+from ftkit.etcd.embedded import reachable
+from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.settings import etcd_settings
+from ftkit.local import diloco, local_sgd
+from ftkit.manager import Manager, register_with_job, state_of
+
+_POLL_S = 0.05
+_ETCD_S = 5.0
+
+
+def _as_one_state(manager: Manager) -> Manager:
+    """Combine all registered callbacks into the one pair that local training sends to a joiner."""
+    state = state_of(manager)
+    names = [name for name in state.names if name != "ftkit"]
+    if names not in ([], ["user"]) and not state.objects.by_name:
+        parts = {name: part for name in names if (part := state.take(name))}
+        contexts = list(state.around_load)
+        state.around_load.clear()  # They belong to these parts, so the round thread must not enter them.
+
+        def load(saved: Any) -> None:
+            with ExitStack() as stack:
+                for context in contexts:
+                    stack.enter_context(context())
+                for name, (load_part, _) in parts.items():
+                    load_part(saved[name])
+
+        state.register("user", load, lambda: {name: save() for name, (_, save) in parts.items()})
+    return manager
+
+
+class _JoinsInFirstStep(diloco.DiLoCo):
+    """Local training that joins the job when the script first calls the inner optimizer's `step()`."""
+
+    _is_pending = False
+    """Whether the script is in the `with` block, but has not joined yet."""
+
+    def __enter__(self) -> Any:
+        if self._begun or self._is_pending:
+            return super().__enter__()
+        self._is_pending = True
+        for optimizer in self._inner:
+            # A hook could not join, because that adds hooks while torch iterates over them.
+            vars(optimizer)["step"] = MethodType(self._joining(optimizer.step), optimizer)
+        self._guards = [optimizer.register_step_pre_hook(self._refuse_step) for optimizer in self._inner]
+        if self._awaits_late_starters:
+            register_with_job(self._manager)
+        return self
+
+    def _joining(self, step: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(step)
+        def join_and_step(_: object, *first: Any, **given: Any) -> Any:
+            if not (self._is_pending and self._join()):
+                return step(*first, **given)
+            # These gradients belong to the weights that this replica had before it received the job's.
+            stale = {parameter: parameter.grad for parameter in self._trained()}
+            _set_gradients(dict.fromkeys(stale))
+            try:
+                return step(*first, **given)
+            finally:
+                _set_gradients(stale)
+
+        return join_and_step
+
+    def _refuse_step(self, *_: object) -> None:
+        raise ConfigError(
+            "call optimizer.step() itself in the `with` block, not a method that was stored before"
+        )
+
+    def _stop_pending(self) -> None:
+        self._is_pending = False
+        for guard in self._guards:
+            guard.remove()
+
+    def _join(self) -> bool:
+        """Join the job, and return whether that has moved this replica to a later round."""
+        before = self._manager.current_step()
+        self._stop_pending()
+        super().__enter__()
+        return self._manager.current_step() > before
+
+    def _look_in(self) -> None:
+        if self._is_pending:  # The script has called `sync`, or draws from ftkit's loader.
+            self._join()
+        super()._look_in()
+
+    def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
+        try:
+            if self._hooks and error is None and self._awaits_late_starters:
+                with suppress(EtcdError, AlreadyFinished):
+                    self._wait_for_late_starters()
+        finally:
+            self._stop_pending()
+            super().__exit__(kind, error, trace)
+
+    @property
+    def _awaits_late_starters(self) -> bool:
+        """Whether this replica may wait at its end. Spares never join, and only one rank may reach etcd."""
+        settings = self._manager.settings
+        has_spares = bool(settings.max_replicas)
+        return settings.group_world_size == 1 and not (
+            settings.alone or has_spares or self._peers.checkpoints
+        )
+
+    def _wait_for_late_starters(self) -> None:
+        """Serve the result to the replicas that have entered their block but not joined, for up to `timeout`.
+
+        They would otherwise find the job finished, and torchft's programs expect no exit from a step.
+        """
+        from ftkit.etcd.client import Etcd  # Importing gRPC would delay each restart.
+
+        keys = JobKeys(self._manager.settings.job)
+        deadline = time.monotonic() + self._manager.settings.timeout
+        with (
+            reachable(self._manager.settings) as settings,
+            Etcd(etcd_settings(settings, timeout_s=_ETCD_S)) as etcd,
+        ):
+
+            def registered() -> set[str]:
+                return {entry.key.removeprefix(keys.members) for entry in etcd.list(keys.members)[0]}
+
+            # A replica may already be a member, and still lack the script's state.
+            late = registered() - {self._manager.replica_id, *self.last_round.members}
+            while late and time.monotonic() < deadline:
+                are_members = late.issubset(self._peers.members())
+                self._rounds.look()
+                self._round_thread.check()
+                if are_members and self._rounds.in_quorum:
+                    return
+                time.sleep(_POLL_S)
+                late &= registered()
+
+
+def _set_gradients(gradients: dict[torch.Tensor, torch.Tensor | None]) -> None:
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
+
+
+class DiLoCo(_JoinsInFirstStep):
+    """DiLoCo with torchft's merge, which drops the updates that a replica makes during a round."""
+
+    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
+        super().__init__(_as_one_state(manager), *first, **{"keep_overlap": False} | given)
+
+
+class LocalSGD(_JoinsInFirstStep, local_sgd.LocalSGD):
+    """LocalSGD for a manager with any number of state callbacks."""
+
+    def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
+        super().__init__(_as_one_state(manager), *first, **given)
