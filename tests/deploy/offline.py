@@ -75,14 +75,20 @@ def offline(folder, packages):
         assert len(requests) == 1, f"the test's own request should be the only one: {requests}"
 
 
-def main():
+def start_ray(**options):
+    """Start Ray on this machine, and connect to it. `options` go to `ray.init`."""
     is_ready = SETTINGS.items() <= os.environ.items() and (Path.home() / BOOTSTRAP).exists()
     if not (is_ready and _has_only_loopback(subprocess.check_output(_LINKS))):
         sys.exit("this program starts Ray only in the sandbox of offline()")
     import ray
 
     # `ray start` and `cluster_utils.Cluster` would send one report, even though reports are turned off.
-    ray.init(address="local", include_dashboard=False, num_gpus=0, num_cpus=3, object_store_memory=10**8)
+    sizes = {"num_gpus": 0, "num_cpus": 3, "object_store_memory": 10**8}
+    ray.init(address="local", include_dashboard=False, **sizes, **options)
+
+
+def main():
+    start_ray()
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

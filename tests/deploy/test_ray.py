@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DistributedSampler
 
 from ftkit.etcd.embedded import find_etcd
-from tests.deploy import train
+from tests.deploy import ray_torchft, train
 from tests.deploy.offline import ROOT, installed, offline
 from tests.deploy.recipes import Training
 
@@ -137,6 +137,31 @@ def test_the_example_trains_the_same_model_as_plain_torch(box):
     torch.testing.assert_close(torch.load(box.folder / "results/model.pt"), model.state_dict())
     assert "ftkit.ray.WORKER_ENV" not in ran.stdout + ran.stderr
     assert "has not closed its manager" not in ran.stdout + ran.stderr
+
+
+def test_rays_own_torchft_configuration_trains_through_a_kill_with_the_switch_alone(box):
+    """torchft is not installed, and Ray's processes start without the switch. The job has no checkpoints."""
+    box.env["TMPDIR"] = box.env["HOME"]  # Otherwise the embedded etcd is the one of the whole machine.
+    box.env["FTKIT_LEASE_TTL"] = "30"  # The machine may be busy.
+    box.env |= {"RAY_raylet_start_wait_time_s": "300", "RAY_agent_register_timeout_ms": "300000"}
+    box.env |= {"RAY_worker_register_timeout_seconds": "300", "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "300"}
+    driver = box.start("driver", sys.executable, "-m", "tests.deploy.ray_torchft")
+    assert driver.wait() == 0, (box.folder / "driver.log").read_text()[-5000:]
+    lives = [json.loads(path.read_text()) for path in box.folder.glob("worker-*.json")]
+    assert sorted((life["rank"], life["steps"]) for life in lives) == [
+        (0, [1, ray_torchft.STEPS]),
+        (1, [1, ray_torchft.KILL_AT]),
+        (1, [ray_torchft.KILL_AT + 1, ray_torchft.STEPS]),
+    ]
+
+    model, optimizer = ray_torchft.create(seed=0)
+    for step in range(ray_torchft.STEPS):
+        optimizer.zero_grad()
+        (sum(ray_torchft.loss(model, step, rank) for rank in range(2)) / 2).backward()
+        optimizer.step()
+    for life in lives:
+        if life["steps"][1] == ray_torchft.STEPS:
+            torch.testing.assert_close(torch.tensor(life["weights"]), model.weight.detach())
 
 
 def test_the_configuration_passes_its_cases(box):

@@ -14,16 +14,12 @@ import torch
 from ftkit.lab.job import Launch
 from ftkit.lab.processes import children_of
 from tests.conftest import install_apart, wait_until
+from tests.support.titan import PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 SMALL = ("--context", 16, "--batch-size", 1)
-PACKAGES = (
-    *("torchtitan==0.3.0", "torchdata==0.11.0", "torch-checkpointing==0.1.1", "spmd-types==0.2.3"),
-    *("tyro==1.0.17", "typeguard==4.7.0", "docstring-parser==0.18.0", "tensorboard==2.22.0"),
-    *("absl-py==2.5.1", "einops==0.8.2", "pillow==13.0.0", "triton==3.7.1"),
-)
 
 
 def train(log: Path, *words: object, steps: int, kill_at: str = "") -> str:
