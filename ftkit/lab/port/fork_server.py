@@ -44,7 +44,7 @@ def _import_libraries(paths: list[Path], seen: set[Path]) -> bool:
     trees = [ast.parse(path.read_bytes()) for path in dict.fromkeys(paths) if path not in seen]
     seen.update(paths)
     for node in (node for tree in trees for node in tree.body if not _is_definition(node)):
-        if not isinstance(node, ast.Import | ast.ImportFrom) or getattr(node, "level", 0):
+        if not isinstance(node, ast.Import | ast.ImportFrom) or getattr(node, "level", False):
             return False
         names = [f"{node.module}.{one.name}" if hasattr(node, "module") else one.name for one in node.names]
         own = [source for name in names for source in _sources(name)]
