@@ -50,6 +50,7 @@ ALWAYS = {
     "test_a_replica_that_arrives_while_its_peer_loads_a_checkpoint_receives_that_state",
     "test_a_replica_that_thaws_as_it_begins_a_step_carries_no_step_into_the_next_epoch",
     "test_a_joiner_that_renews_its_loader_draws_the_numbers_of_the_jobs_next_head",
+    "test_a_failed_step_is_undone_in_the_teacher_the_buffers_and_a_guarded_average",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",
