@@ -116,6 +116,7 @@ def test_an_endless_sampler_resumes_and_with_a_length_loads_no_earlier_samples(
     tmp_path, tiny_chunks, caplog, kind
 ):
     random.seed(0)
+    caplog.set_level("INFO", "ftkit.data")
     expected, seen = [*itertools.islice(ENDLESS[kind](), 500)], []
     for seed, stop in enumerate((15, 20)):
         random.seed(seed)
