@@ -184,7 +184,7 @@ class ProcessGroupWrapper(ProcessGroup):
     def _connect(self, address: str, prefix: str, rank: int, size: int, limit_s: float) -> None:
         """Form the group. All ways to configure it end here, so a wrapped group learns of each."""
         if self._wraps_wrapper:
-            self.parent._connect(address, prefix, rank, size, limit_s)
+            self.parent._connect(address, prefix, rank, size, limit_s)  # type: ignore[union-attr]
             return
         began = time.monotonic()
         try:
@@ -303,7 +303,7 @@ class ProcessGroupDummy(ProcessGroupWrapper):
         self.reconfigure_count = 0
         self._group.configure(dist.HashStore(), "", rank, world)  # type: ignore[attr-defined]
 
-    def _connect(self, *_: object) -> None:  # type: ignore[override]
+    def _connect(self, *_: object) -> None:
         self.reconfigure_count += 1
 
 
@@ -314,7 +314,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         super().__init__(pg=pg)
         self._error: Exception | None = None
 
-    def _connect(self, *given: Any) -> None:  # type: ignore[override]
+    def _connect(self, *given: Any) -> None:
         self._error = None
         super()._connect(*given)
 
@@ -326,7 +326,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         """Return the error that has been recorded since the group was formed, if any."""
         return self._error
 
-    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> dist.Work:
+    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> dist.Work:  # type: ignore[override]
         """Reduce each tensor in place. After an error, their values are undefined."""
         if self._error is not None:
             return Works(on_error=self.report_error)

@@ -143,6 +143,7 @@ def test_rays_own_torchft_configuration_trains_through_a_kill_with_the_switch_al
     """torchft is not installed, and Ray's processes start without the switch. The job has no checkpoints."""
     box.env["TMPDIR"] = box.env["HOME"]  # Otherwise the embedded etcd is the one of the whole machine.
     box.env["FTKIT_LEASE_TTL"] = "30"  # The machine may be busy.
+    box.env["RAY_worker_niceness"] = "0"  # Otherwise the workers starve on a busy machine.
     box.env |= {"RAY_raylet_start_wait_time_s": "300", "RAY_agent_register_timeout_ms": "300000"}
     box.env |= {"RAY_worker_register_timeout_seconds": "300", "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "300"}
     driver = box.start("driver", sys.executable, "-m", "tests.deploy.ray_torchft")

@@ -21,6 +21,10 @@ ABOUT_FAULTS = re.compile(
             r"was never completed, so it is ignored",
             r"nothing is left to do: the others have finished",
             r"more steps than the planned \d+, because replicas are or were absent",
+            r"hangs: no progress for|has resumed, and joins the job again|the stacks of rank \d+",
+            r"has waited \d+ s for its peers to reach a round",
+            r"is a straggler",  # A hang counts as a slow step.
+            r"could not create the process group for the next quorum .* one failed while connecting",
             r"the planned epochs have ended with up to \d+ samples",
         ]
     )

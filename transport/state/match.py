@@ -98,11 +98,9 @@ def _bytes(kind: type, tensor: torch.Tensor) -> object:
 def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
     where, shape = (like.device_mesh, like.placements), torch.Size(dist.shape)
     made = DTensor.from_local(tensor, *where, run_check=False, shape=shape, stride=dist.stride)
-    if (
-        like.device_mesh.get_coordinate() is None
-    ):  # torch has dropped the data, as this rank is not in the mesh.
+    if like.device_mesh.get_coordinate() is None:  # torch drops the data of a rank outside the mesh.
         with torch.no_grad():
-            made.to_local().set_(tensor)
+            made.to_local().set_(tensor)  # type: ignore[call-overload]
     return made
 
 
