@@ -164,7 +164,8 @@ def replace_torchft() -> None:
     names = {name: getattr(ftkit.torchft, name) for name in ftkit.torchft.__all__} | _REPLACED
     for path in ("torchft", *(f"torchft.{name}" for name in ftkit.torchft.MODULES)):
         module = sys.modules[path] = module_from_spec(ModuleSpec(path, None, is_package=True))
-        vars(module).update(names, __getattr__=ftkit.torchft.__getattr__)
+        # torch inspects the files of all modules, and fails on one whose `__file__` is None.
+        vars(module).update(names, __getattr__=ftkit.torchft.__getattr__, __file__=ftkit.torchft.__file__)
         parent, _, name = path.rpartition(".")
         if parent:
             setattr(sys.modules[parent], name, module)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import re
 import subprocess
@@ -11,6 +12,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -338,3 +340,13 @@ def test_ftkit_run_has_the_switch_too(tmp_path: Path) -> None:
     running = Running(["run", "--torchft", "--standalone", "train.py"], tmp_path, kept)
     assert running.wait(110) == 0, running.text
     assert "from ftkit.torchft.switch" in running.text
+
+
+def test_torch_can_inspect_the_modules_of_the_switch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does so when a script creates its first optimizer, which may be after `import torchft`."""
+    modules = dict(sys.modules)
+    monkeypatch.setattr(switch, "sys", SimpleNamespace(modules=modules))
+    switch.replace_torchft()
+    added = [module for name, module in modules.items() if name.partition(".")[0] == "torchft"]
+    assert len(added) > 1
+    assert all(Path(inspect.getabsfile(module)).is_file() for module in added)
