@@ -124,7 +124,7 @@ class InnerState:
 
     def _copy(self) -> dict[str, object]:
         found: dict[str, object] = {"local_step": self.counter[1]() + self._script.is_dry}
-        found |= self._script.place()
+        found |= self._script.place() | {"first_rates": self._script.first_rates}
         if can_be_sent(states := [scheduler.state_dict() for scheduler in self.schedulers]):
             found["schedulers"] = deep_copy(states)
         if self._peers.inner is not None:
@@ -151,7 +151,8 @@ class InnerState:
             point = loaded.get("point") if self._has_counters() and "state" in loaded else None
             if loaded:  # The dry run counts the saved step again.
                 self.counter[0](loaded["local_step"] - (point == Point.AFTER_UPDATE))
-            found = {"state": self._fitted(loaded.get("state")), "point": point or Point.OUTSIDE.value}
+            state = self._fitted(loaded.get("state"), loaded.get("first_rates", []))
+            found = {"state": state, "point": point or Point.OUTSIDE.value}
             self._script.receive({**loaded, **found, "origin": "the checkpoint"})
 
         if loaded is not None:
@@ -165,7 +166,7 @@ class InnerState:
         ]
         return bool(others) if objects else self._peers.inner is not None
 
-    def _fitted(self, saved: object) -> object:
+    def _fitted(self, saved: object, first_rates: list[str]) -> object:
         """Return the state to load, given the one in a checkpoint. The script may have been edited since."""
         if self._peers.inner is None:
             return {}
@@ -173,7 +174,8 @@ class InnerState:
         if saved is None:
             logger.warning("the checkpoint was saved without the script's `state`, which starts anew")
             return live
-        report_overrides(saved, live)
+        report_overrides(saved, live, has_same_rates=first_rates == self._script.first_rates)
+        self._script.first_rates = first_rates  # The next resume of an edited script must warn too.
         if self._peers.objects and isinstance(live, dict) and isinstance(saved, dict):
             if edited := sorted(saved.keys() ^ live.keys()):
                 logger.warning("only the script or the checkpoint has these in `state`: %s", edited)

@@ -77,6 +77,8 @@ class ScriptState:
         self.learn(list(model.parameters()))
         self._since = since
         self._optimizers, self._outer = [*outer, *inner], outer
+        self.first_rates = [str(group.get("lr")) for group in _groups_of(inner)]
+        """The inner learning rates with which the job has started."""
         self.point = Point.OUTSIDE
         self.has_lent = False
         """Whether a peer expects the next round at the step at which this replica has announced it."""

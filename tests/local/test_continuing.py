@@ -229,3 +229,25 @@ def test_a_replica_that_waits_for_a_quorum_leaves_when_it_is_told_to(
         is_gone.set()
 
     replicas(2, fn, min_replicas=2 - is_stuck, expected_replicas=2, timeout=5, hang_grace=600)
+
+
+@extended
+def test_a_resume_warns_of_an_edited_rate_but_not_of_one_that_the_loop_sets(
+    replicas: Replicas, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def warns(first_rate: float) -> bool:
+        def fn(manager: ftkit.Manager, _: int) -> None:
+            model = nn.Linear(1, 1)
+            inner = torch.optim.SGD(model.parameters(), lr=first_rate)
+            manager.register_state({"inner": inner})
+            with ftkit.DiLoCo(manager, model, inner, sync_every=2):
+                for _ in range(4):
+                    model(torch.ones(1)).backward()
+                    inner.step()
+                    inner.param_groups[0]["lr"] *= 0.9
+
+        caplog.clear()
+        replicas(1, fn, checkpoint_dir=str(tmp_path), run_id=str(time.monotonic()))
+        return "overrides the script's learning rate" in caplog.text
+
+    assert [warns(rate) for rate in (0.1, 0.1, 0.2, 0.2)] == [False, False, True, True]

@@ -24,7 +24,8 @@ ABOUT_FAULTS = re.compile(
             r"hangs: no progress for|has resumed, and joins the job again|the stacks of rank \d+",
             r"has waited \d+ s for its peers to reach a round",
             r"is a straggler",  # A hang counts as a slow step.
-            r"could not create the process group for the next quorum .* one failed while connecting",
+            r"could not create the process group for the next quorum .* (while connecting|disconnected)",
+            r"has waited \d+ s to average gradients with the other ranks",  # One of them hangs.
             r"the planned epochs have ended with up to \d+ samples",
         ]
     )

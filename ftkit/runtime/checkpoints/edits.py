@@ -174,10 +174,11 @@ def _epoch_of(state: Any) -> int:
     return int(state.get("ftkit", {}).get("loops", {}).get("epoch", 0))
 
 
-def report_overrides(saved: Any, live: Any) -> None:
+def report_overrides(saved: Any, live: Any, *, has_same_rates: bool = False) -> None:
     """Warn of the learning rates and schedule arguments in the state `live` that loading `saved` replaces.
 
     Local training calls this instead of using `Edits`, because its state has no description of the structure.
+    `has_same_rates` means that the job has started with this script's rates, so its loop has changed them.
     """
 
     def compare(saved: Any, live: Any) -> Iterator[str]:
@@ -186,7 +187,8 @@ def report_overrides(saved: Any, live: Any) -> None:
         elif isinstance(saved, Mapping) and isinstance(live, Mapping):
             constants = _SCHEDULE if SCHEDULER_KEYS & live.keys() else _BASE_RATES
             for key in (key for key in live if key in saved):
-                is_constant = key in constants or (key == "lr" and "initial_lr" not in saved)
+                is_set_once = key == "lr" and not (has_same_rates or "initial_lr" in saved)
+                is_constant = key in constants or is_set_once
                 if is_constant and str(saved[key]) != str(live[key]):
                     yield f"{key} is {saved[key]}, not {live[key]}"
                 yield from compare(saved[key], live[key])
