@@ -7,6 +7,7 @@ weights in a JSON file.
 import json
 import os
 import signal
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -29,6 +30,7 @@ def loss(model, step, rank):
 def work(config):
     import ray.train
     from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+    from torchft.checkpointing.pg_transport import PGTransport
 
     rank, folder = ray.train.get_context().get_world_rank(), Path(config["folder"])
     model, inner = create(seed=rank)
@@ -40,7 +42,11 @@ def work(config):
     def save():
         return {"model": model.state_dict(), "optimizer": inner.state_dict()}
 
-    manager = Manager(ProcessGroupGloo(), load, save, min_replica_size=2, replica_id=f"train_{rank}")
+    # Ray's RANK and WORLD_SIZE count all workers, so its programs describe their own group.
+    group, limit = ProcessGroupGloo(), timedelta(seconds=60)
+    transport = PGTransport(group, timeout=limit, device=torch.device("cpu"))
+    place = {"replica_id": f"train_{rank}", "rank": 0, "world_size": 1}
+    manager = Manager(group, load, save, 2, timeout=limit, checkpoint_transport=transport, **place)
     wrapped, optimizer, steps = DistributedDataParallel(manager, model), Optimizer(manager, inner), []
     while manager.current_step() < STEPS:
         optimizer.zero_grad()
