@@ -107,6 +107,8 @@ class Copy:
         self._last: dict = {}
         """The record of the last merge or adoption."""
         self._offered: dict = {}
+        self._early_rates = ""
+        """An outer rate that is right only if an adoption follows. A peer's arrives before its other state."""
         self.round = Round(self.weights(), torch.zeros_like(self.weights()))
         self.moments: list[Moment] = []
 
@@ -143,7 +145,11 @@ class Copy:
         for name, expected in values_of(script).items():
             found = notes[0]["values"][name]
             is_equal = len(found) == len(expected) and all(map(math.isclose, found, expected))
-            _require(is_equal, f"{name}: {self._name} has {found[-4:]} instead of {expected[-4:]}")
+            problem = "" if is_equal else f"{name}: {self._name} has {found[-4:]} instead of {expected[-4:]}"
+            if name == "outer rates":
+                self._early_rates = self._early_rates or problem
+            else:
+                _require(not problem, problem)
         for note in notes:
             for rows in note["batches"]:
                 share = len(rows) / sum(map(len, note["batches"]))
@@ -164,6 +170,7 @@ class Copy:
         self._next_rows = {batches[-1][-1] + 1}
 
     def offer(self, note: dict) -> Offer:
+        _require(not self._early_rates, self._early_rates)
         fragment, drawn = (note["round"] - 1) % len(self._masks), len(self._drawn)
         marks = [drawn if other == fragment else mark for other, mark in enumerate(self._marks)]
         completes = self._drawn[min(self._marks) : min(marks)]
@@ -197,6 +204,7 @@ class Copy:
         return self.round
 
     def merge(self, note: dict) -> None:
+        _require(not self._early_rates, self._early_rates)
         spec, own, fragment = self._spec, self.weights(), (note["round"] - 1) % len(self._masks)
         replaced = own if spec.drops_overlap else self._offer.weights if self._offer.share else self._before
         change = (1 - spec.alpha) * (self.round.weights - replaced) * self._masks[fragment]
@@ -225,6 +233,7 @@ class Copy:
         self.round = min(reversed(rounds), key=lambda one: self.error(one.weights, note))
         self._take(self.round.weights, note)
         self._drawn, self._marks = [], [0] * len(self._masks)
+        self._early_rates = ""
         if self._spec.scheduler == "step":  # A schedule never goes back, unless it is loaded.
             self._scheduled = round(math.log(note["values"]["rate"][0] / self._rate, 0.98))
             latest = note["inner_steps"] + max(0, min(note["since"], self._interval))

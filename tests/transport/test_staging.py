@@ -39,8 +39,8 @@ def copies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Copies]:
     made, counting = Copies(), threading.Lock()  # Each connection of a fetch has its own thread.
 
     class Watched(Ring):
-        def __init__(self, nbytes: int) -> None:
-            super().__init__(nbytes)
+        def __init__(self, nbytes: int, *, in_use: bool = False) -> None:
+            super().__init__(nbytes, in_use=in_use)
             made.rings.append(self)
 
         def leave(self, chunk: int, places: Sequence[tuple[torch.Tensor, int]]) -> None:
@@ -217,8 +217,8 @@ def test_one_large_tensor_gets_to_a_device_through_a_few_pinned_buffers(
 ) -> None:
     made: list[Ring] = []
 
-    def ring(nbytes: int) -> Ring:
-        made.append(Ring(nbytes))
+    def ring(nbytes: int, *, in_use: bool) -> Ring:
+        made.append(Ring(nbytes, in_use=in_use))
         return made[-1]
 
     monkeypatch.setattr("transport.state.destination.Ring", ring)

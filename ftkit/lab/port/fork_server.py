@@ -24,7 +24,7 @@ from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
-import torch._dynamo  # The recorder needs it.
+import torch
 
 import ftkit
 from ftkit.lab.port import probe, torch_inside
@@ -109,6 +109,7 @@ def serve() -> None:
     _, _, check, *sys.argv = sys.argv
     use_script_path()
     with socket.socket(fileno=0) as listener:
+        torch_inside.import_compiler()
         known = {*sys.modules}
         _import_libraries(_sources(sys.argv[1]) if sys.argv[0] == "-m" else [Path(sys.argv[0])], set())
         torch_inside.follow_aliases(sys.modules.keys() - known)

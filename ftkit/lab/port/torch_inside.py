@@ -24,6 +24,11 @@ _ALIASES: dict[int, list[tuple[dict[str, Any], str]]] = {}
 """For the id of a function, the variables in which the modules of `follow_aliases` hold it."""
 
 
+def import_compiler() -> None:
+    """Import torch's compiler, which takes seconds. The recorder and each optimizer need it."""
+    import torch._dynamo  # noqa: F401
+
+
 def follow_aliases(modules: Iterable[str]) -> None:
     """Let `surround` also reach the functions that these modules have taken with `from torch import save`."""
     for name in modules:
