@@ -108,7 +108,7 @@ class Copy:
         """The record of the last merge or adoption."""
         self._offered: dict = {}
         self._early_rates = ""
-        """An outer rate that is right only if an adoption follows. A peer's arrives before its other state."""
+        """A rate that is right only if an adoption follows. A peer's arrives before its other state."""
         self.round = Round(self.weights(), torch.zeros_like(self.weights()))
         self.moments: list[Moment] = []
 
