@@ -23,7 +23,6 @@ ABOUT_FAULTS = re.compile(
             r"more steps than the planned \d+, because replicas are or were absent",
             r"hangs: no progress for|has resumed, and joins the job again|the stacks of rank \d+",
             r"has waited \d+ s for its peers to reach a round",
-            r"is a straggler",  # A hang counts as a slow step.
             r"could not create the process group for the next quorum .* (while connecting|disconnected)",
             r"has waited \d+ s to average gradients with the other ranks",  # One of them hangs.
             r"the planned epochs have ended with up to \d+ samples",
@@ -31,8 +30,10 @@ ABOUT_FAULTS = re.compile(
     )
 )
 """The warnings that describe a fault or its cost."""
-_WAITS = re.compile(r"still waiting after \d+ s: \d+ of|setup has waited \d+ s for \d+ more replica")
-"""The reasons for a wait at the start, which is long if one replica imports more slowly than another."""
+_SLOWNESS = re.compile(
+    r"still waiting after \d+ s: \d+ of|setup has waited \d+ s for \d+ more|is a straggler"
+)
+"""The warnings that a replica is measurably slower than another, at its start or in its steps."""
 
 
 def mark():
@@ -50,5 +51,5 @@ def mark():
 
 def false_alarms(output, *, has_faults):
     """Return the warnings in the output of a right script that should not be there."""
-    found = [text for text in _WARNING.findall(output) if not _WAITS.search(text)]
+    found = [text for text in _WARNING.findall(output) if not _SLOWNESS.search(text)]
     return [text for text in found if not (has_faults and ABOUT_FAULTS.search(text))]

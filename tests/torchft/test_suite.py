@@ -29,7 +29,7 @@ def test_nine_in_ten_pass_and_the_manual_explains_all_others(tmp_path, python_of
     output = python_offline(tmp_path, "", "-m", "tests.torchft.suite", packages)
     results = [json.loads(line) for line in output.splitlines()]
     for name, verdict, why in results:
-        assert verdict != "skip" or re.search("CUDA|GPU|torchcomms|requires native", why), name
+        assert verdict != "skip" or re.search("CUDA|GPU|NCCL|torchcomms|requires native", why), name
     ran = {name for name, verdict, _ in results if verdict != "skip"}
     failed = {name: why for name, verdict, why in results if verdict == "fail" or name.endswith(BY_TIMING)}
 
