@@ -19,6 +19,7 @@ ABOUT_FAULTS = re.compile(
             r"the step fails, because the script reports",
             r"resumed at step \d+ from the (checkpoint|snapshot)",
             r"was never completed, so it is ignored",
+            r"the snapshot of step \d+ is not used: ",
             r"nothing is left to do: the others have finished",
             r"more steps than the planned \d+, because replicas are or were absent",
             r"hangs: no progress for|has resumed, and joins the job again|the stacks of rank \d+",
