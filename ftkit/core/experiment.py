@@ -62,7 +62,7 @@ def _objection(ours: Experiment, peer: Experiment, before: Experiment | None) ->
     if is_restart:
         return None
     runs = f"it belongs to the run {ours.run_id}, and {peer.replica_id} to the run {peer.run_id}"
-    if why := _other_command(ours, peer) or _other_file(ours, peer):
+    if why := _other_command(ours, peer):
         return Objection(f"{why}; {runs}" if are_other_runs else why, are_other_runs and not is_meant)
     return Objection(runs, is_refusal=False) if are_other_runs and not is_meant else None
 
@@ -78,10 +78,9 @@ def objection_to_exiting(
     if before is not None and last is not None and before.series == last.series:
         if not was_at_end or (ours.launch and ours.launch == before.launch):
             return ""
-        why = _other_option(ours, before) or _other_command(ours, before) or _other_file(ours, before)
+        why = _other_option(ours, before) or _other_command(ours, before)
     elif last is not None:
-        other_command = "" if ours.is_named else _other_command(ours, last) or _other_file(ours, last)
-        why = _other_option(ours, last) or other_command
+        why = _other_option(ours, last) or ("" if ours.is_named else _other_command(ours, last))
     else:  # An earlier release has finished the job.
         why = ""
     is_anonymous = not (ours.is_named or ours.run_id or (last is not None and _share_run(ours, last)))
@@ -101,15 +100,12 @@ def _other_option(ours: Experiment, theirs: Experiment) -> str:
 
 
 def _other_command(ours: Experiment, theirs: Experiment) -> str:
-    if ours.command == theirs.command or _share_run(ours, theirs):
+    if _share_run(ours, theirs):
         return ""
-    return f"its script, arguments or checkpoint_dir differ from those of {_start_of(ours, theirs)}"
-
-
-def _other_file(ours: Experiment, theirs: Experiment) -> str:
-    """Name a file that differs. A file that only one of the two has found may be an output of the script."""
-    for name, digest in () if _share_run(ours, theirs) else ours.files.items():
-        if theirs.files.get(name, digest) != digest:
+    if ours.command != theirs.command:
+        return f"its script, arguments or checkpoint_dir differ from those of {_start_of(ours, theirs)}"
+    for name, digest in ours.files.items():
+        if theirs.files.get(name, digest) != digest:  # A file that only one has may be the script's output.
             return f"its file {name} differs from that of {_start_of(ours, theirs)}"
     return ""
 

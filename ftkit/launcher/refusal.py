@@ -9,7 +9,7 @@ closes that connection. The answer only explains a refusal, and admits nobody.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
@@ -34,7 +34,7 @@ class Difference(Enum):
     JOB = "job name"
     RUN = "run id"
     REPLICA = "replica id"
-    TOKEN = "token"  # It is the word.
+    TOKEN = "token"
 
 
 _ADVICE = {
@@ -52,13 +52,12 @@ UNEXPLAINED = (
 """The reason if node 0 does not answer the inquiry."""
 
 
-def find_difference(admitted: Iterable[Names], offered: Iterable[Names]) -> Difference:
+def find_difference(admitted: Sequence[Names], offered: Sequence[Names]) -> Difference:
     """Return the first difference between the two keys that are most alike. `offered` is hashed."""
-    theirs = list(offered)
     found = [
         [part for part, one, other in zip(Difference, own.hashed(), names, strict=False) if one != other]
         for own in admitted
-        for names in theirs
+        for names in offered
     ]
     fewest = min(found, key=len)
     return fewest[0] if fewest else Difference.TOKEN
