@@ -296,15 +296,23 @@ class Peers(Feature):
                 waited_s,
                 self.name,
             )
-        if (
-            self.has_ended
-            and not self._has_left
-            and (self._rank.error or self._connections.votes.is_missed(ALL))
-        ):
+        if self.has_ended and not self._has_left:
+            self._leave_if_in_the_way()
+
+    def _leave_if_in_the_way(self) -> None:
+        """Leave if a peer waits for another round, or if the quorum has ended.
+
+        Peers that train on choose another writer, possibly before this replica's keeper sees their quorum.
+        This replica therefore counts as left out at once, unless they are too few to train.
+        """
+        quorums = self._step.quorums
+        is_awaited = self._connections.votes.is_missed(ALL)
+        if is_awaited or self._rank.error:
             self._has_left, why = True, "local training has ended on this replica"
             logger.info("%s: %s leaves the quorum", why, self.name)
-            self._step.quorums.leave(why, asked=False)
-            self._step.abort(0, f"{why}: {self.name}")
+            peers_go_on = is_awaited and len(self.members()) > quorums.settings.min_replicas
+            quorums.leave(why, asked=False)
+            self._step.abort(0, f"{why}: {self.name}", left_out=peers_go_on)
 
     def _end_wait_if_asked(self) -> None:
         """Leave if no quorum forms in time. If the job has finished, no peer needs this replica's updates."""
