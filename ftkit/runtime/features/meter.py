@@ -34,6 +34,8 @@ _FIRST_EXCHANGE = 2
 
 One step would be too few, because the time lost to the change is recorded only after the first step.
 """
+_SHARES = 1 << 16
+"""In how many grades a rank tells its group which share of its time it has spent loading data."""
 
 
 class Meter(Feature):
@@ -165,16 +167,18 @@ class Meter(Feature):
         return self._ledger.numbers(votes.rank) + own
 
     def _group_times(self) -> list[int]:
-        """Return two durations that this rank has measured in the current step, in microseconds.
+        """Return one number for this rank's time of loading data and computing in the current step.
 
-        The first is the time spent loading data. The second is the time spent loading data and computing. The
-        vote all-reduces both with MAX within the replica group, which gives the times of the slowest rank.
-        With one rank, LocalSGD or DiLoCo, the list is empty.
+        Its high bits hold the microseconds, and its low bits the data's share of them. The vote all-reduces
+        it with MAX within the replica group, so both come from the slowest rank. With one rank, LocalSGD or
+        DiLoCo, the list is empty.
         """
         if self._inner is not None or self._settings.group_world_size == 1:
             return []
         data_s, compute_s = self._timer.own()
-        return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
+        own_s = data_s + compute_s
+        share = int((_SHARES - 1) * data_s / own_s) if own_s else 0
+        return [int(own_s * 1e6) * _SHARES + share]
 
     def read_ballot(self, reduced: Numbers) -> None:
         """Record the time of a step that the replicas have just voted to commit."""
@@ -225,16 +229,17 @@ class Meter(Feature):
         data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
         work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
         if of_group:  # A group is as slow as its slowest rank.
-            own_s = min(of_group[1] / 1e6, work_s)
-            data_s = min(of_group[0] / 1e6, own_s)
-            compute_s, wait_s = own_s - data_s, work_s - own_s
+            micros, share = divmod(of_group[0], _SHARES)
+            own_s = micros / 1e6  # It can exceed `work_s`, because the ranks begin a step at different times.
+            data_s = own_s * share / (_SHARES - 1)
+            compute_s, wait_s = own_s - data_s, max(0.0, work_s - own_s)
         if change is not None or recovery_s:
             failed, joined, *_ = change or Disruption(failed=True)
             hidden_s = self._quorums.take_salvage_wait()
             change = Disruption(failed or discarded_s > 0, joined, quorum_s, regroup_s, discarded_s, hidden_s)
             self._report_at = 0.0
         elif self._inner is None:
-            self._own.add(data_s + compute_s, data_s, work_s)
+            self._own.add(data_s + compute_s, data_s, data_s + compute_s + wait_s)
         if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size):
             lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
         if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
