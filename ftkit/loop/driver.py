@@ -13,6 +13,7 @@ from ftkit.core.role import Role, RoleEvent
 from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.errors import FtkitError
 from ftkit.loop.epoch_loaders import EpochLoaders
+from ftkit.loop.failed_schedule import FailedSchedule
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.lone_exit import LoneExit
 from ftkit.loop.pace import Pace, steps_left
@@ -110,6 +111,7 @@ class Loops(Feature):
         self._save_final = save_final
         self._lone_exit = lone_exit
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
+        self.failed_schedule = FailedSchedule(self.small)
         self.defer_heals = step.questions.defer_heals
         self.release_heals = step.release_heals
         self.pace = Pace()
@@ -346,6 +348,7 @@ class Loops(Feature):
         if is_first or self._turns.has_overrun:  # The last body may have begun this batch's step.
             self._end_iteration()
         if not is_led:
+            self.failed_schedule.before_batch()
             self._hold_schedulers(is_batch_over=self.pace.waits)
         elif not self._begin_step(name, lambda: source.has_ended(script.epoch)):
             return None
@@ -450,6 +453,7 @@ class Loops(Feature):
     def _take_back_batch(self) -> None:
         """Undo a failed step, and any updates that were committed in the same iteration."""
         self.iterations.take_back()
+        self.failed_schedule.take_back()
         self._carry_out(self.script.take_back())
         self._hold_schedulers(is_batch_over=False)
 
@@ -503,6 +507,7 @@ class Loops(Feature):
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.pace.commit()
+        self.failed_schedule.forget()
         self.script.commit()
         if self.script.iteration is not None:
             self._turns.commit(self.script.iteration)
@@ -518,6 +523,8 @@ class Loops(Feature):
         self.pace.abort()
         if self._step.passes.has_loop:
             self._carry_out(self.script.abort())
+        else:
+            self.failed_schedule.note_failure()
 
     def before_exit(self, *, ended: bool) -> None:
         """Let the last checkpoint hold the start of an iteration that this replica cannot complete."""
@@ -578,4 +585,5 @@ class Loops(Feature):
         tail, self._received_tail = self._received_tail, None
         if tail is not None:
             self.small.adopt(tail)
+        self.failed_schedule.note_load()
         self._carry_out(self.script.receive(has_tail_mark=tail is not None))
