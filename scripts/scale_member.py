@@ -63,6 +63,7 @@ class Crowd:
         self.policy = Policy(min_replicas=setup["min_replicas"])
         self.members: dict[str, Simulated] = {}
         self.loop = asyncio.new_event_loop()
+        self.loop.set_exception_handler(self.crash)
         threading.Thread(target=self.loop.run_forever, name="loop", daemon=True).start()
         self.boundary = 0
         """The id of the quorum that all of its members are ready to enter, according to the emulated vote."""
@@ -94,6 +95,11 @@ class Crowd:
         return own_config(
             self.policy, group_world_size=1, digest_every=0, token=None, fingerprint="", layout=()
         )
+
+    def crash(self, _: object, context: dict[str, Any]) -> None:
+        """End this process after an error in a member, so that the measuring process does not wait."""
+        self.loop.default_exception_handler(context)
+        os._exit(1)
 
     def start(self, names: list[str]) -> None:
         """Start members."""
@@ -231,7 +237,7 @@ class Simulated:
         rank = self.rank
         assert rank.quorum is not None, "the rank is in a quorum"
         rank.begin()
-        rank.loop.end(0)
+        rank.loop.end()
         rank.ballot(ok=True, ready=following)
         newest = (following or rank.quorum).id
         rank.conclude([0, newest, -newest, 0])
