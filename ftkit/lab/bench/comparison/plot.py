@@ -49,7 +49,7 @@ def median_curves(curves: Sequence[Curve]) -> list[Curve]:
     return [runs[len(runs) // 2] for runs in by_system]
 
 
-def _tick(extent: float, most_ticks: int) -> int:
+def tick(extent: float, most_ticks: int) -> int:
     """Return a round distance between the ticks of an axis."""
     ticks = (digit * int(10**zeros) for zeros in itertools.count() for digit in (1, 2, 5))
     return next(tick for tick in ticks if most_ticks * tick >= extent)
@@ -94,10 +94,10 @@ def _chart(
         f'font-family="system-ui, sans-serif" fill="{GREY}">',
         f'<text x="0" y="16" font-size="15" font-weight="600">{title} (lower is better)</text>',
     ]
-    for value in range(0, int(most) + 1, _tick(most, 6)):
+    for value in range(0, int(most) + 1, tick(most, 6)):
         parts.append(f'<path d="M{LEFT} {y(value)}H{RIGHT}" stroke="{GREY}" stroke-opacity="0.25"/>')
         parts.append(f'<text x="{LEFT - 8}" y="{y(value) + 4:.1f}" text-anchor="end">{value} s</text>')
-    for at in range(0, int(length_s / unit_s) + 1, _tick(length_s / unit_s, 8)):
+    for at in range(0, int(length_s / unit_s) + 1, tick(length_s / unit_s, 8)):
         parts.append(f'<text x="{x(at * unit_s)}" y="{FLOOR + 24}" text-anchor="middle">{at} {unit}</text>')
     if len(kills) > MOST_LINES:
         parts += [f'<path d="M{x(at_s)} {TOP - 16}v8" stroke="{GREY}"/>' for at_s in kills]
