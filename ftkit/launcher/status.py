@@ -219,10 +219,9 @@ class StatusTracker:
         group.reported.clear()
         group.blocked = None
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
-        if lost:
-            lines.append(
-                f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
-            )
+        if lost:  # After the other line, this one would read like a second failure.
+            why = f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
+            lines.insert(0, why)
         survivors, self._survivors = self._survivors, ""
         if tell:
             return lines
