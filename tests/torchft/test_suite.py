@@ -20,7 +20,7 @@ BY_TIMING = "test_join_timeout_behavior"
 def listed(heading):
     """Return the name patterns in the first column of a section's table, with each row's count."""
     section = PAGE.read_text(encoding="utf-8").split(f"### {heading}\n")[1].split("\n#")[0]
-    rows = re.findall(r"^\| (`.+?`) \| (\d+) \| \w.+ \|$", section, re.MULTILINE)
+    rows = re.findall(r"^\| (`.+?`) \| (\d+) \| .+ \|$", section, re.MULTILINE)
     return [(re.findall(r"`(.+?)`", names), int(count)) for names, count in rows]
 
 
