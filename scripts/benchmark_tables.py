@@ -55,7 +55,9 @@ def _of_trace(system: str) -> Callable[[Any], Any]:
 
     def pick(results: Any) -> Any:
         row, floor_s = _where("rows", "system", system)(results), results["floor_spread_s"][0]
-        return {**row, "lost_s": row["lost_s"] - floor_s, "total_s": row["total_s"] - floor_s}
+        lost_s, of_torchft = row["lost_s"] - floor_s, _where("rows", "system", "torchft")(results)["lost_s"]
+        ratio = lost_s / (of_torchft - floor_s)
+        return {**row, "lost_s": lost_s, "ratio": ratio, "total_s": row["total_s"] - floor_s}
 
     return pick
 
@@ -68,12 +70,33 @@ def _ranged(name: str, digits: int = 2) -> str:
 _GOODPUT = "ftkit bench goodput --return-after 0"
 
 TABLES = {
+    "loss": Table(
+        "python scripts/loss_curve.py --trace build/p3-trace.csv --plot docs/site/loss.svg",
+        "Run",
+        {
+            "Mean replicas": "{replicas:.1f}",
+            "Samples": "{samples:,}",
+            "Loss after all steps": _ranged("loss", 3),
+            "Less DDP's with the same seed": _ranged("over_ddp", 3),
+            "DDP's steps to that loss": "{ddp_steps_to_loss[0]:.0f}",
+            "Loss after equal samples": _ranged("loss_at_equal_samples", 3),
+        },
+        {
+            system: Row(label, pick=_where("rows", "system", system))
+            for system, label in {
+                "ddp": "DDP without faults",
+                "fixed": "ftkit, fixed batch",
+                "shrinking": "ftkit, shrinking batch",
+            }.items()
+        },
+    ),
     "trace": Table(
         "ftkit bench goodput --trace build/piece.csv --systems ftkit,torchft --failure kill --trials 1 "
         "--undisturbed 2",
         "System",
         {
             "Loss, s": "{lost_s:,.0f}",
+            "Over torchft's": "{ratio:.2f}",
             "Usual step with 32 nodes, ms": "{step_ms:,}",
             "Overhead, s": "{overhead_s:,.0f}",
             "Total, s": "{total_s:,.0f}",
@@ -82,6 +105,21 @@ TABLES = {
             f"{case}/{system}": Row(system, flags, _of_trace(system))
             for case, flags in (("kills", ""), ("link", "--state-mib 4 --transfer-ms 1000"))
             for system in ("ftkit", "torchft")
+        },
+    ),
+    "kills": Table(
+        f"{_GOODPUT} --failure both --kills 4 --kill-every 60 --undisturbed 8 "
+        "--systems ftkit,torchft,torchrun",
+        "System",
+        {
+            "Loss of a kill, s": "{lost_s:.2f} ({lost_spread_s[1]:.2f} to {lost_spread_s[2]:.2f})",
+            "Pause, s": "{pause_s:.2f}",
+            "Time until the victim trains, s": "{back_after_s:.1f}",
+            "Throughput": "{share_percent:.1f}%",
+        },
+        {
+            system: Row(system, pick=_where("rows", "system", system))
+            for system in ("ftkit", "torchft", "torchrun")
         },
     ),
     "group": Table(
@@ -121,6 +159,22 @@ TABLES = {
             f"{model}/{system}": Row(system, f"--model {model}", _where("rows", "system", system))
             for model in ("distilgpt2", "lora", "moe")
             for system in ("ftkit", "torchft")
+        },
+    ),
+    "join": Table(
+        "ftkit bench join --trials 2",
+        "Frozen weights",
+        {
+            "Usual step, ms": "{usual_step_ms:.0f}",
+            "Longest step over it": "{longest_over_usual:.1f}",
+            "Bytes copied early": "{bytes_ahead:,.0f}",
+            "Bytes in the pause": "{bytes_healed:,.0f}",
+            "Bytes in the first step": "{bytes_streamed:,.0f}",
+        },
+        {
+            "none": Row("None", "--frozen-mib 0", _where("rows", "joiner_has_frozen", False)),
+            "lacking": Row("1 GiB that the joiner lacks", pick=_where("rows", "joiner_has_frozen", False)),
+            "loaded": Row("1 GiB that it has loaded", pick=_where("rows", "joiner_has_frozen", True)),
         },
     ),
     "recovery": Table(
@@ -169,6 +223,22 @@ TABLES = {
                 "torchft_http_4_chunks": "torchft, HTTP in 4 chunks",
                 "torchft_gloo": "torchft, gloo",
             }.items()
+        },
+    ),
+    "lanes": Table(
+        "python scripts/lanes.py --at 2000",
+        "Files",
+        {
+            "Documents": "{documents:,}",
+            "Lost": "{lost}",
+            "Repeated": "{repeated}",
+            "Read over trained": "{read_over_trained:.2f}",
+            "Replayed after a join": "{join_replays:,}",
+            "Replayed after a resume": "{resume_replays:,}",
+        },
+        {
+            kind: Row(label, pick=_where("rows", "format", kind))
+            for kind, label in {"parquet": "Parquet", "tar": "WebDataset"}.items()
         },
     ),
     "checkpoint": Table(

@@ -25,7 +25,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, redirect_stdout
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,9 @@ from ftkit.etcd.embedded import EtcdServer
 ROW, BATCH, BUFFER, WORKERS, REPLICAS = 4, 2, 32, 2, 4
 FILE = (100, 300)
 """The range of the number of documents in a file."""
+
+Figures = tuple[bool, dict[str, float]]
+"""Whether a measurement meets its goal, and its numbers."""
 
 
 def write_files(folder: Path, kind: str, sizes: Iterable[int]) -> list[str]:
@@ -188,7 +191,7 @@ class Job:
         self._temporary.cleanup()
 
 
-def exact(etcd: str, kind: str, options: argparse.Namespace) -> bool:
+def exact(etcd: str, kind: str, options: argparse.Namespace) -> Figures:
     """Count the lost and the repeated documents. A total loss resumes with a random number of replicas."""
     choose, faults = random.Random(options.seed), Counter[str]()
     with closing(Job(etcd, kind, 12 + options.faults)) as job:
@@ -209,20 +212,21 @@ def exact(etcd: str, kind: str, options: argparse.Namespace) -> bool:
                 job.advance(choose.randint(1, 8))
             print(f"  fault {number + 1} of {options.faults}", end="\r", file=sys.stderr)
         uses = job.finish()
-    print(f"{kind}: {uses[0]} of {job.total} lost, {job.total - uses[0] - uses[1]} repeated; {dict(faults)}")
-    return uses[1] == job.total
+    repeated = job.total - uses[0] - uses[1]
+    print(f"{kind}: {uses[0]} of {job.total} lost, {repeated} repeated; {dict(faults)}")
+    return uses[1] == job.total, {"documents": job.total, "lost": uses[0], "repeated": repeated}
 
 
-def reads(etcd: str, kind: str, options: argparse.Namespace) -> bool:
+def reads(etcd: str, kind: str, options: argparse.Namespace) -> Figures:
     """Count the reads of an undisturbed epoch."""
     with closing(Job(etcd, kind, 21)) as job:
         job.start(*range(REPLICAS))
         trained, read = job.finish()[1], len(job.lines("reads"))
     print(f"{kind}: {REPLICAS} replicas read {read} and trained on {trained}: {read / trained:.3f}")
-    return trained == job.total and read <= 1.1 * trained
+    return trained == job.total and read <= 1.1 * trained, {"read_over_trained": read / trained}
 
 
-def replay(etcd: str, kind: str, options: argparse.Namespace) -> bool:
+def replay(etcd: str, kind: str, options: argparse.Namespace) -> Figures:
     """Count the replayed documents of two replicas. The bound is one file for each of their open lanes."""
     bound, found = 2 * (WORKERS + 1) * FILE[1], []
     for batches in options.at:
@@ -240,7 +244,7 @@ def replay(etcd: str, kind: str, options: argparse.Namespace) -> bool:
         print(
             f"{kind}: at batch {batches}, a join replays {found[-2]} and a resume {found[-1]}; bound {bound}"
         )
-    return max(found) <= bound
+    return max(found) <= bound, {"join_replays": max(found[::2]), "resume_replays": max(found[1::2])}
 
 
 def main() -> int:
@@ -252,14 +256,23 @@ def main() -> int:
     parser.add_argument("--faults", type=int, default=20)
     parser.add_argument("--seed", type=int, default=0, help="the seed of the faults")
     parser.add_argument("--at", type=int, nargs="+", default=(2000, 20000), help="the batches for `replay`")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, EtcdServer(data_dir=Path(folder) / "etcd") as etcd:
-        results = [
-            figures[name](etcd.url, kind, options)
-            for name in ([options.figure] if options.figure else figures)
-            for kind in ([options.format] if options.format else ("parquet", "tar"))
-        ]
-    return int(not all(results))
+    rows = {kind: {"format": kind} for kind in ([options.format] if options.format else ("parquet", "tar"))}
+    all_met = True
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        EtcdServer(data_dir=Path(folder) / "etcd") as etcd,
+        redirect_stdout(sys.stderr if options.json else sys.stdout),
+    ):
+        for name in [options.figure] if options.figure else figures:
+            for kind, row in rows.items():
+                is_met, numbers = figures[name](etcd.url, kind, options)
+                all_met &= is_met
+                row.update(numbers)
+    if options.json:
+        print(json.dumps({"rows": [*rows.values()]}))
+    return int(not all_met)
 
 
 if __name__ == "__main__":

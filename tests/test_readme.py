@@ -42,6 +42,6 @@ def test_the_readmes_figures_stand_in_a_table_of_the_benchmarks():
     section = readme.TEXT.partition("## When to use ftkit")[2].partition("\n## ")[0]
     page = (ROOT / "docs/benchmarks.md").read_text(encoding="utf-8")
     tables = " ".join(line for line in page.splitlines() if line.startswith("|"))
-    figures = re.findall(r"(\d[\d,.]*) (?:times|ms|s)\b", section)
+    figures = re.findall(r"\d+\.\d+|\d[\d,]*(?= (?:times|ms|s)\b)", section)
     assert figures
     assert set(figures) <= set(re.findall(r"\d[\d,.]*", tables))

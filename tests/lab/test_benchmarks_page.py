@@ -26,8 +26,15 @@ def test_the_page_has_every_table_with_its_current_commands_and_names_what_it_ha
         text = script.block(page, name).strip("\n")
         rows = [line[2:-2].split(" | ")[1:] for line in text.splitlines() if line.startswith("| ")][2:]
         caption = text.splitlines()[-1]
-        assert text == script.render(table, dict(zip(table.rows, rows, strict=bool(rows))), caption)
-        assert not rows or re.match(r"Measured on .* with ftkit \d", caption)
+        assert text == script.render(table, dict(zip(table.rows, rows, strict=True)), caption)
+        assert re.match(r"Measured on .* with ftkit \d", caption)
+
+
+def test_every_section_of_the_page_has_figures(script):
+    """Other pages cite these sections as evidence."""
+    sections = script.PAGE.read_text().split("\n## ")[1:]
+    assert len(sections) > 10
+    assert [one.partition("\n")[0] for one in sections if not re.search(r"^\|.*\| \d", one, re.M)] == []
 
 
 def test_a_table_without_figures_shows_each_of_its_commands_once(script):
