@@ -83,7 +83,7 @@ def test_lost_progress_is_reported_when_all_groups_restart() -> None:
         status.receive(Exiting(name, 600), 100.0)
         status.ended(name, 100.0)
         status.started(name, 101.0)
-    again, lost = status.receive(Training("a", 1), 110.0)
+    lost, again = status.receive(Training("a", 1), 110.0)
     assert again == "a: training again at step 1, after 10 s"
     assert "the state of step 600" in lost
     assert len(status.receive(Training("b", 1), 110.0)) == 1
