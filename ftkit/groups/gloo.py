@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -31,7 +32,7 @@ from ftkit.groups.link import StoreLink
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.sockets import Descriptor
-from ftkit.groups.threads import process_ends
+from ftkit.groups.threads import TorchThread, process_ends
 from ftkit.groups.torch_inside import HashStore, Store, gloo_backend
 
 logger = logging.getLogger(__name__)
@@ -232,10 +233,24 @@ class _LinkStore(Store):
             self._link.get(key)
 
 
+def _is_gloos_thread() -> bool:
+    try:
+        return Path("/proc/thread-self/comm").read_bytes() == b"pt_gloo_runloop\n"
+    except Exception:  # The system has no such file, or Python is shutting down.
+        return False
+
+
 class _GlooSession(Session):
     def __init__(self, backend: Any, devices: list[_Device], attempt: Attempt) -> None:
         super().__init__(backend, attempt.rank, attempt.size)
         self._devices = devices
+
+    def __del__(self) -> None:
+        # If the script has dropped the group, a collective's callback may hold the last reference. The
+        # backend's destructor would then make gloo's thread join itself, which aborts the process.
+        if self.backend is not None and _is_gloos_thread():
+            last, self.backend = [self.backend], None
+            TorchThread(last.clear, "ftkit-free-groups").start()
 
     def sever(self) -> bool:
         # Every device is cut, whatever the results.
