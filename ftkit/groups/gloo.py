@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -233,13 +232,6 @@ class _LinkStore(Store):
             self._link.get(key)
 
 
-def _is_gloos_thread() -> bool:
-    try:
-        return Path("/proc/thread-self/comm").read_bytes() == b"pt_gloo_runloop\n"
-    except Exception:  # The system has no such file, or Python is shutting down.
-        return False
-
-
 class _GlooSession(Session):
     def __init__(self, backend: Any, devices: list[_Device], attempt: Attempt) -> None:
         super().__init__(backend, attempt.rank, attempt.size)
@@ -248,7 +240,7 @@ class _GlooSession(Session):
     def __del__(self) -> None:
         # If the script has dropped the group, a collective's callback may hold the last reference. The
         # backend's destructor would then make gloo's thread join itself, which aborts the process.
-        if self.backend is not None and _is_gloos_thread():
+        if self.backend is not None and sockets.is_gloo_thread():
             last, self.backend = [self.backend], None
             TorchThread(last.clear, "ftkit-free-groups").start()
 
@@ -261,7 +253,7 @@ class _GlooSession(Session):
         # If a connection closes while a message is partly sent or received, gloo does not notify the
         # operation, which sleeps until its timeout. The threads of other groups count too, which only makes
         # this take longer.
-        return sockets.supported() and sockets.threads_sleep("pt_gloo_runloop")
+        return sockets.supported() and sockets.gloo_thread_states() == {"S"}
 
     def hush(self) -> None:
         for device in self._devices:

@@ -34,6 +34,7 @@ _FD = "/proc/self/fd"
 _TASK = "/proc/self/task"
 _SOCKET = "socket:["
 _EPOLL_CTL_MOD = 3
+_GLOO_THREAD = "pt_gloo_runloop"
 
 
 class Descriptor(NamedTuple):
@@ -205,19 +206,22 @@ class _EpollEvent(ctypes.Structure):
     _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
 
 
-def thread_states(name: str) -> set[str]:
-    """Return the states of this process's threads with this name: "R" can run, and "S" sleeps."""
+def gloo_thread_states() -> set[str]:
+    """Return the states of the threads that run gloo's collectives: "R" can run, and "S" sleeps."""
     states = set()
     for thread in threads():
         head, _, tail = _read(f"{_TASK}/{thread}/stat").rpartition(")")
-        if head.partition("(")[2] == name:
+        if head.partition("(")[2] == _GLOO_THREAD:
             states.add(tail[1:2])
     return states
 
 
-def threads_sleep(name: str) -> bool:
-    """Return True if this process has threads with this name and all of them are sleeping."""
-    return thread_states(name) == {"S"}
+def is_gloo_thread() -> bool:
+    """Return whether the calling thread is one that runs gloo's collectives."""
+    try:
+        return _read("/proc/thread-self/comm").strip() == _GLOO_THREAD
+    except Exception:  # Python is shutting down.
+        return False
 
 
 def leak(thing: object) -> None:
