@@ -24,7 +24,6 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from multiprocessing.process import BaseProcess
@@ -41,10 +40,10 @@ from torch.utils.data import DataLoader, DistributedSampler, Subset
 import ftkit
 from ftkit.etcd.embedded import Embedded
 from ftkit.lab.bench.comparison import trace
+from ftkit.lab.bench.comparison.replay import family_of, signal_all
 from ftkit.lab.bench.figures import Row, as_text, exit_with_parent
 from ftkit.lab.bench.harness import scratch
 from ftkit.lab.job import PATIENCE_S
-from ftkit.lab.processes import children_of
 
 SYSTEMS = ("ddp", "fixed", "shrinking")
 WIDTH, LAYERS, CONTEXT = 64, 2, 32
@@ -159,11 +158,9 @@ def _replica(run: Run, node: int) -> None:
 def _kill(process: BaseProcess) -> None:
     """Kill a replica and its keeper, so that neither can report the other's death."""
     assert process.pid is not None, "the process has started"
-    family = [process.pid, *children_of(process.pid)]
-    for number in (signal.SIGSTOP, signal.SIGKILL):
-        for pid in family:
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
+    family = family_of(process.pid)
+    signal_all(family, signal.SIGSTOP)
+    signal_all(family, signal.SIGKILL)
 
 
 def _follow(run: Run) -> Iterator[Row | None]:
@@ -220,17 +217,18 @@ def nodes_by_step(periods: Sequence[trace.Period], steps: int) -> list[frozenset
     return [frozenset(node.number for node in periods[index].nodes) for index in at]
 
 
-def summary(system: str, runs: Sequence[list[Row]], of_ddp: Sequence[Curve], samples: float) -> Row:
+def summary(
+    runs: Sequence[list[Row]], curves: Sequence[Curve], of_ddp: Sequence[Curve], samples: float
+) -> Row:
     """Return a system's figures. Each spread holds the mean, the minimum and the maximum of the seeds."""
 
     def spread(values: list[float]) -> list[float]:
         return [round(value, 4) or 0.0 for value in (fmean(values), min(values), max(values))]  # not -0.0
 
-    curves = [Curve.of(system, run) for run in runs]
     at_samples = [curve.loss_at(samples) for curve in curves]
     pairs = [*zip(curves, of_ddp, strict=True)]
     return {
-        "system": system,
+        "system": curves[0].system,
         "replicas": round(fmean(entry["replicas"] for run in runs for entry in run), 2),
         "samples": round(fmean(run[-1]["samples"] for run in runs)),
         "loss": spread([curve.losses[-1] for curve in curves]),
@@ -277,7 +275,7 @@ def main() -> None:
         "steps": args.steps,
         "kills": sum(len(before - after) for before, after in pairwise(nodes)),
         "joins": len(frozenset().union(*nodes) - nodes[0]),
-        "rows": [summary(system, runs[system], curves["ddp"], samples) for system in SYSTEMS],
+        "rows": [summary(runs[system], curves[system], curves["ddp"], samples) for system in SYSTEMS],
         "each": [curve._asdict() for system in SYSTEMS for curve in curves[system]],
     }
     if args.plot:

@@ -83,8 +83,8 @@ class Replay:
     def _change(self, period: Period) -> None:
         if self._failure == "notice":
             self._give_notice(period.lost)
-        family = [pid for node in period.lost for pid in _family(self._pids.pop(node))]
-        _signal(family, signal.SIGSTOP)  # No process may live to report the death of another.
+        family = [pid for node in period.lost for pid in family_of(self._pids.pop(node))]
+        signal_all(family, signal.SIGSTOP)  # No process may live to report the death of another.
         self._changed_at = time.monotonic()
         self._full_steps.clear()
         for node in period.lost:
@@ -94,13 +94,13 @@ class Replay:
             for pid in family:
                 drop_packets(pid)
         else:
-            _signal(family, signal.SIGKILL)
+            signal_all(family, signal.SIGKILL)
         self._start(period.nodes.difference(self._pids))
 
     def _give_notice(self, nodes: Collection[Node]) -> None:
         """Send SIGTERM to the trainers, and wait until they have exited or the notice is over."""
         pids, now = [self._pids[node] for node in nodes], time.monotonic()
-        _signal(pids, signal.SIGTERM)
+        signal_all(pids, signal.SIGTERM)
         for node in nodes:
             life = self._recording.lives[node.number]
             life.noticed_at = now
@@ -124,7 +124,7 @@ class Replay:
         self._restart_exited()
         is_forgotten = not self._pids and time.monotonic() > self._changed_at + self._system.forgets_s
         if len(self._full_steps) >= CALM_FROM:
-            _signal(self._silent, signal.SIGKILL)  # Nobody waits for them any more, and they hold memory.
+            signal_all(self._silent, signal.SIGKILL)  # Nobody waits for them any more, and they hold memory.
             self._silent.clear()
             return True
         return is_forgotten or time.monotonic() > end
@@ -152,11 +152,13 @@ class Replay:
         self._start(exited)
 
 
-def _family(pid: int) -> list[int]:
-    return [pid, *(member for child in children_of(pid) for member in _family(child))]
+def family_of(pid: int) -> list[int]:
+    """Return a process and all its descendants."""
+    return [pid, *(member for child in children_of(pid) for member in family_of(child))]
 
 
-def _signal(pids: Iterable[int], number: signal.Signals) -> None:
+def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
+    """Send a signal to each process that still exists."""
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, number)
