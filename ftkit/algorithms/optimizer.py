@@ -234,7 +234,8 @@ class Optimizer(torch.optim.Optimizer):
 
         Several optimizers may share a step. If another optimizer has applied its update but this one has not,
         the call does not begin a new step. Neither does it with a prepared loader, `manager.epochs` or
-        `manager.steps`, which begin the steps themselves.
+        `manager.steps`, which begin the steps themselves, or after the update in a loop over
+        `ftkit.DataLoader`.
         """
         begins = not self._saves_or_loads()
         if begins and self._passes.has_loop:
@@ -245,7 +246,7 @@ class Optimizer(torch.optim.Optimizer):
             if begins:
                 self._manager.finish_step()
         if begins and not self._runtime.data_has_ended():  # A script may call this after its last step.
-            step = self._runtime.start_step()
+            step = self._runtime.current_step() if self._passes.awaits_batch else self._runtime.start_step()
             self._passes.drop()
             if self._averages is not None:
                 self._averages = None

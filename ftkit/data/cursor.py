@@ -19,7 +19,7 @@ from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
-from ftkit.manager import Manager, state_of
+from ftkit.manager import Manager, loops_of, state_of
 from ftkit.runtime.feature import Numbers
 from ftkit.telemetry.audible import AboutResult
 
@@ -559,6 +559,11 @@ class Cursor(Feed):
                 state.get("batch_size"),
             )
         self._forget_draws()
+
+    def on_update(self) -> None:
+        """Let the schedulers wait if a dead replica's samples need a step beyond the plan."""
+        if self._loop is None and self.ledger.lost_without(self._manager.members()):
+            loops_of(self._manager).pace.extend()
 
     def on_commit(self) -> None:
         """Advance the position past the samples of the committed step."""

@@ -156,6 +156,12 @@ class Ledger:
         """Leave out these positions, which are the proposals of all replicas, until a step fails."""
         self._agreed = set(entries)
 
+    def lost_without(self, voters: Collection[str]) -> list[Span]:
+        """Return the running step's positions that are drawn again if only these replicas vote."""
+        present = set(voters)
+        movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
+        return [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
+
     def commit(self, voters: Collection[str]) -> None:
         """Advance past the running step's positions. Those of a replica without a vote are drawn again.
 
@@ -163,10 +169,8 @@ class Ledger:
         """
         if (after := self.after) is None:
             return
-        present = set(voters)
         self.start = self.start or self.place
-        movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
-        lost = [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
+        lost = self.lost_without(voters)
         self.move_to(replace(after, within=after.within.without(lost)) if lost else after)
         self._passed |= self._agreed
         self._agreed = {

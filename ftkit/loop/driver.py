@@ -354,9 +354,11 @@ class Loops(Feature):
             return None
         begun = self._step.passes.step
         batch = source.draw(script.epoch if script.is_in_epoch else None)
-        has_given_up = source.repeats_steps and self._step.passes.step != begun
-        if has_given_up and is_led and script.iteration is None:
-            is_first = True  # The failed step belongs to the previous batch.
+        if source.repeats_steps and self._step.passes.step != begun:
+            if not is_led:
+                self._step.passes.note_begun_by_loader()
+            elif script.iteration is None:
+                is_first = True  # The loader has given up a step, which belongs to the previous batch.
         if batch is None:  # The loader is empty, or the peers have left the epoch.
             if is_led:
                 self._end_data(name)

@@ -1,7 +1,12 @@
 """Undo a prepared scheduler's call after a failed step, in a plain loop over `ftkit.DataLoader`.
 
 Such a loop is outside of `manager.epochs` and `manager.steps`, so `Script` does not undo its body. The loader
-still yields the failed step's samples again, which must train with the same learning rate.
+still yields the failed step's samples again, which must train with the same learning rate. The dicts in
+`state` stay as they are, because a released script of this form may count its failed steps there.
+
+Once the script has prepared one scheduler, this undoes the calls of all schedulers in the state, and the
+values that they set in the optimizers. It covers all code up to the loader's next batch or end. A script that
+leaves its loop after a failed step therefore also loses a call that follows the loop.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ class FailedSchedule:
         self._mark: Savepoint | None = None
 
     def note_scheduler(self) -> None:
-        """Record that the script has prepared a scheduler. It takes care of any other one itself."""
+        """Record that the script has prepared a scheduler. A script without one guards its calls itself."""
         self._has_scheduler = True
 
     def before_batch(self) -> None:

@@ -100,6 +100,12 @@ class Pace:
         self._num_beyond += is_new and 0 < batch.planned <= batch.number and not batch.is_last
         self._batches = [*earlier, batch]
 
+    def extend(self) -> None:
+        """Record that another step follows the running one, even if that has drawn the last batch."""
+        if self._batches and (last := self._batches[-1]).is_last:
+            self._batches[-1] = last._replace(is_last=False)
+            self._num_beyond += last.planned <= last.number
+
     def abort(self) -> None:
         """Forget the batches of a step that has failed."""
         self._batches, self._num_beyond = [], 0

@@ -78,3 +78,13 @@ def test_a_state_that_is_saved_after_a_failed_step_has_the_schedule_of_the_commi
     with ftkit.Manager(alone=True) as manager:
         train(manager, lambda: ftkit.DataLoader(manager, SAMPLES, epochs=1), {2}, after_step)
     assert positions == [0] * 7
+
+
+def test_a_call_after_the_loop_stays_although_the_last_step_has_failed_once():
+    with ftkit.Manager(alone=True) as manager:
+        schedulers = []
+        loader = ftkit.DataLoader(manager, SAMPLES, epochs=1)
+        train(manager, lambda: loader, {len(SAMPLES) - 1}, lambda _, scheduler: schedulers.append(scheduler))
+        schedulers[0].step()
+        state_of(manager).save()
+        assert schedulers[0].last_epoch == 1

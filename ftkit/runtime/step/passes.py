@@ -104,6 +104,7 @@ class Passes:
         """Reset the record for a new step."""
         self.step += 1
         self.norms.begin()
+        self._is_from_loader = False
         self.num_batches = 0
         """The number of batches that ftkit's loaders have yielded in this step."""
         self.num_forwards = 0
@@ -213,6 +214,18 @@ class Passes:
     def note_loop(self) -> None:
         """Record that a loop begins the steps, so that `zero_grad` need not."""
         self.has_loop = True
+
+    def note_begun_by_loader(self) -> None:
+        """Record that a loader has begun this step."""
+        self._is_from_loader = True
+
+    @property
+    def awaits_batch(self) -> bool:
+        """Whether the next batch or forward pass begins the next step, so that `zero_grad` must not.
+
+        A state that was sent or saved there would lack the rest of the loop's body.
+        """
+        return self._is_from_loader and self.num_forwards > 0
 
     def note_fixed_batch(self) -> None:
         """Record that a loader keeps the global batch size constant."""

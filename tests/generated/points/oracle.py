@@ -90,7 +90,9 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
         _require(is_even, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
         is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
         if is_last and not _has_fixed_length(shape):
-            if shape.loader == "ftkit":  # A step may span two passes, and returns a lost batch to the next.
+            if shape.loop == "loader":
+                is_whole = least == most == EPOCHS
+            elif shape.loader == "ftkit":  # A step may span two passes, and returns a lost batch to the next.
                 is_whole = abs(uses.total() - (epoch + 1) * len(wanted)) < 4 * BATCH
             else:
                 is_whole = least == most == epoch + 1

@@ -19,6 +19,7 @@ from ftkit.core.rank import Rank
 from ftkit.core.script import Script
 from ftkit.data.cursor import Cursor
 from ftkit.data.feed import Feed
+from ftkit.loop.failed_schedule import FailedSchedule
 from ftkit.runtime.quorum import locked_rank
 from ftkit.runtime.step.passes import Passes
 
@@ -60,11 +61,17 @@ def keep_the_end_of_an_undone_epoch() -> None:
     edit(Script, "return_to", "self._move(Stage(stage), set(ended), self._to_pass)", "self.keep()")
 
 
+def keep_the_rate_of_a_failed_step() -> None:
+    """A loop over `ftkit.DataLoader` repeats the samples with the next rate (fixed in e4023d58)."""
+    edit(FailedSchedule, "take_back", "self._mark.restore()", "pass")
+
+
 BUGS = {
     "half-saved": leave_between_two_updates,
     "counted-filler": count_a_filler_in_later_updates,
     "missed-batch": keep_the_draws_of_an_undone_iteration,
     "lost-epoch": keep_the_end_of_an_undone_epoch,
+    "early-rate": keep_the_rate_of_a_failed_step,
 }
 
 if __name__ == "__main__":

@@ -79,9 +79,14 @@ class Script:
         """`body` trains on a batch, and is told whether that is the last of its step."""
         shape = self.shape
         if shape.loader == "ftkit":
-            loader = ftkit.DataLoader(manager, torch.arange(shape.samples), BATCH, shuffle=False, epochs=None)
+            data, epochs = torch.arange(shape.samples), EPOCHS if shape.loop == "loader" else None
+            loader = ftkit.DataLoader(manager, data, BATCH, shuffle=False, epochs=epochs)
         else:
             loader = prepare(self.loader())
+        if shape.loop == "loader":
+            for rows in loader:
+                body(rows, True)
+            return
         if shape.loop == "iterations":
             batches = (rows for _ in range(100) for rows in loader)
             for _ in manager.steps(shape.iterations, count="iterations"):

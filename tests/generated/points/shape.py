@@ -33,7 +33,7 @@ class Shape:
     loader: str = "sequential"
     """Also "shuffle", a "sampler", a "stream", "lanes", that of "ftkit", or one "renewed" in each head."""
     loop: str = "epochs"
-    """Also counted "iterations" over an endless loader."""
+    """Also counted "iterations" over an endless loader, or only the loop over the "loader" of ftkit."""
     body: str = "update"
     """A step may also "accumulate" two batches. Two optimizers take "turns" on a batch, and a "round" makes
     one update for each of its samples."""
@@ -87,6 +87,9 @@ def draw(seed: int) -> Shape:
     planned = has_plan and dice.random() < 0.4
     may_skip = front == "plain" and loader in ("sequential", "lanes", "stream", "ftkit")
     poisoned = may_skip and body in ("update", "turns") and dice.random() < 0.25
-    return Shape(
+    shape = Shape(
         front, loader, loop, body, batches, planned, poisoned, dice.randrange(2), dice.randint(1, 16)
     )
+    if loader == "ftkit" and dice.random() < 0.25:  # Such a loop undoes no committed update.
+        return replace(shape, loop="loader", body="update", planned=False)
+    return shape

@@ -95,6 +95,14 @@ def test_a_joiner_that_renews_its_loader_draws_the_numbers_of_the_jobs_next_head
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_a_plain_loop_over_ftkits_loader_keeps_the_schedule():
+    """The script clears its gradients before it steps the scheduler. Point 15 is in the last planned step."""
+    shape = Shape(loader="ftkit", loop="loader")
+    try_points("--shape", shape, "--point", 7, 15, "--fault", "vote", "death", "freeze", "preemption")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("bug", "shape", "fault", "point", "kind"),
     [
@@ -102,6 +110,7 @@ def test_a_joiner_that_renews_its_loader_draws_the_numbers_of_the_jobs_next_head
         ("counted-filler", Shape(loader="lanes", body="turns", batches=5), "error", 1, "turns"),
         ("missed-batch", Shape(loader="ftkit", body="turns"), "error", 9, "samples"),
         ("lost-epoch", Shape(body="turns"), "save", 10, "samples"),
+        ("early-rate", Shape(loader="ftkit", loop="loader"), "error", 4, "rate"),
     ],
 )
 def test_the_search_finds_an_earlier_bug_that_is_put_back(bug, shape, fault, point, kind):
