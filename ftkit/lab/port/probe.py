@@ -163,7 +163,7 @@ class Probe(Recorder, Feature):
         After the first update, the check gives all processes the same seeds. Random batches are therefore
         identical after a fault, which is not the script's mistake.
         """
-        is_caused = self.plan.kind in _RECOVERIES and any(arg is IDENTICAL_BATCHES for arg in args)
+        is_caused = self.plan.kind in _RECOVERIES and msg is IDENTICAL_BATCHES
         if logger.name.startswith("ftkit.") and not is_caused:
             with self._log.with_suffix(".warnings").open("a") as file:
                 file.write(plain(msg % args if args else str(msg)) + "\n")

@@ -41,12 +41,12 @@ _SAMPLE = 1 << 18
 _DEPTH = 4
 """How deeply tensors may be nested in the arguments of a model."""
 
-IDENTICAL_BATCHES = (
+IDENTICAL_BATCHES = AboutResult(
     "this replica and another one train on identical batches, so one of them is wasted. The likely "
     "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
     "every replica. Let ftkit divide the data, or give each replica its own seed; see docs/porting.md"
 )
-_REPEATED = (
+_REPEATED = AboutResult(
     "this replica has started in a running job and repeats batches that the job has already trained on. The "
     "likely cause is a data iterator or a seed that starts from the beginning after each restart. Pass the "
     "loader to ftkit.prepare, or call manager.seed(base + step) in each step (docs/first-script.md)"
@@ -185,7 +185,7 @@ class _Evidence:
         self._matched.add(value)
         if len(self._matched) > 1 and not (self._refuted or self._warned):
             self._warned = True
-            logger.warning(AboutResult(self._message))
+            logger.warning(self._message)
 
 
 class UncopiedHook:
