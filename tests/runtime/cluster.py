@@ -192,9 +192,12 @@ class Cluster:
                 assert seen.setdefault(r["version"], r["hash"]) == r["hash"], (g.replica_id, r)
 
     def end(self) -> None:
+        """Stop all trainers before killing any, so that none logs a failed step after another's death."""
         for g in self.groups:
             if g.alive:
-                g.process.send_signal(signal.SIGCONT)
+                g.process.send_signal(signal.SIGSTOP)
+        for g in self.groups:
+            if g.alive:
                 g.process.kill()
             g.process.wait()
 
