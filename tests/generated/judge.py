@@ -124,9 +124,13 @@ def _check_drift(job: Job) -> None:
 
 
 def _check_alarms(job: Job) -> None:
-    """Require that a right script gets no warning, apart from those that describe its faults."""
+    """Require that a right script gets no warning, apart from those about its faults or an unused option."""
     output = "\n".join(process.log() for process in job.processes)
     alarms = false_alarms(output, has_faults=bool(job.spec.faults))
+    if job.spec.loader == "lanes" and job.spec.planned_epochs:
+        others = [text for text in alarms if "planned_epochs has no effect" not in text]
+        _require(others != alarms, "no warning says that planned_epochs has no effect on lanes")
+        alarms = others
     _require(not alarms, f"false alarm: {alarms and alarms[0][:200]}")
 
 
