@@ -18,9 +18,9 @@ from operator import itemgetter
 from pathlib import Path
 
 from tests.generated import render
+from tests.generated.explained import unexplained
 from tests.generated.job import Broken, Job, Process, Refused, Torchrun
 from tests.generated.spec import BATCH, Spec
-from tests.support.alarms import false_alarms
 
 TOLERANCE = 1e-7
 """The scripts compute in float64. Some frameworks round a validation loss to float32."""
@@ -124,13 +124,9 @@ def _check_drift(job: Job) -> None:
 
 
 def _check_alarms(job: Job) -> None:
-    """Require that a right script gets no warning, apart from those about its faults or an unused option."""
+    """Require that a right script gets no warning, apart from those that its spec explains."""
     output = "\n".join(process.log() for process in job.processes)
-    alarms = false_alarms(output, has_faults=bool(job.spec.faults))
-    if job.spec.loader == "lanes" and job.spec.planned_epochs:
-        others = [text for text in alarms if "planned_epochs has no effect" not in text]
-        _require(others != alarms, "no warning says that planned_epochs has no effect on lanes")
-        alarms = others
+    alarms = unexplained(job.spec, output)
     _require(not alarms, f"false alarm: {alarms and alarms[0][:200]}")
 
 

@@ -27,7 +27,7 @@ ABOUT_FAULTS = re.compile(
             r"could not create the process group for the next quorum .* (while connecting|disconnected)",
             r"has waited \d+ s to average gradients with the other ranks",  # One of them hangs.
             r"the other replicas are not exchanging values now",  # This one froze in a validation.
-            r"the planned epochs have ended with up to \d+ samples",
+            r"the planned epochs have ended with (up to )?\d+ samples",
         ]
     )
 )

@@ -1,0 +1,31 @@
+"""Decide which warnings of ftkit are true for a generated script. All other warnings are false alarms."""
+
+from __future__ import annotations
+
+from tests.generated.spec import Spec
+from tests.support.alarms import false_alarms
+
+
+def unexplained(spec: Spec, output: str) -> list[str]:
+    """Return the warnings in a job's output that neither its faults nor its script's features explain."""
+    expected = _expected(spec)
+    alarms = false_alarms(output, has_faults=bool(spec.faults))
+    return [text for text in alarms if not any(words in text for words in expected)]
+
+
+def _expected(spec: Spec) -> list[str]:
+    """Return some words of each warning that this script deserves, although it equals plain torch."""
+    restarts = any(fault.kind in ("total loss", "preemption") for fault in spec.faults)
+    has_checkpoints = bool(spec.checkpoint_every)
+    conditions = {
+        "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
+        "is not divided into lanes": spec.divides_stream,
+        "because each replica reads its own data": spec.faults and spec.divides_stream,
+        "has no length, so ftkit cannot hold a scheduler": spec.faults and not spec.has_length,
+        # The script asks Trainer to resume even at its first start.
+        "there is no checkpoint to resume from": spec.own_resume and spec.front == "trainer",
+        # Either ftkit has saved nothing, or the script's own file can be newer than ftkit's checkpoint.
+        "ALL TRAINING STATE IS LOST": restarts and spec.own_resume and not has_checkpoints,
+        "the script has loaded a state after": restarts and spec.own_resume and has_checkpoints,
+    }
+    return [words for words, holds in conditions.items() if holds]
