@@ -202,6 +202,7 @@ def through_changes(place: Place, settings: dict[str, Any], folder: Path, change
                 raise ftkit.Left("the others are ready for the next change")
         return True
     failed, outside, size = 0, [], 0
+    before = outside_torch()  # From torch 2.15 on, the script's own group has already made its communicator.
     with manager(settings) as own:
         trainer = Trainer(own)
         while not is_filled(changes):
@@ -210,9 +211,9 @@ def through_changes(place: Place, settings: dict[str, Any], folder: Path, change
                 size = own.num_participants()
                 # The old communicator is freed in the background. The new one has made three allocations.
                 with suppress(AssertionError):
-                    wait_until(lambda: outside_torch() <= 3 * BUFFERS, 5)
+                    wait_until(lambda: outside_torch() - before <= 3 * BUFFERS, 5)
                 fill_cache()
-                outside.append((outside_torch() // MIB, torch.cuda.memory_allocated() // 1024))
+                outside.append(((outside_torch() - before) // MIB, torch.cuda.memory_allocated() // 1024))
                 (folder / f"filled-{len(outside) - 1}-{place.group}").touch()
     return failed, outside
 
