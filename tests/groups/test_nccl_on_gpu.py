@@ -189,9 +189,18 @@ def test_send_and_recv_move_a_tensor_between_two_ranks(run: Any) -> None:
     assert all(run(sends_in_a_ring))
 
 
+def meets_on_the_first_gpu(place: Place, _: object, store: str, folder: Path) -> str:
+    member = Member(place.group, store, folder)
+    with member.group, pytest.raises(GroupError) as error:
+        member.meet(2)
+    return str(error.value)
+
+
 def test_replicas_that_share_a_gpu_get_an_error_with_advice(tmp_path: Path) -> None:
     """This happens when a script calls `model.cuda()` and is launched several times on one host."""
-    with closing(RendezvousStore()) as store, ThreadPoolExecutor() as pool:
-        members = [Member(rank, store.address, tmp_path) for rank in range(2)]
-        told = [str(attempt.exception()) for attempt in [pool.submit(m.meet, 2) for m in members]]
+    with (
+        closing(World(tmp_path, "", groups=2, ranks=1)) as world,  # No process is given a GPU of its own.
+        closing(RendezvousStore()) as store,
+    ):
+        told = world.run(meets_on_the_first_gpu, store.address, tmp_path)
     assert any("--devices-per-group" in text for text in told), told
