@@ -11,7 +11,7 @@ import pytest
 from tests.generated.job import gpus
 from tests.support import readme
 
-pytestmark = [pytest.mark.gpu, pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 ROOT = Path(__file__).parent.parent
 MODEL = {r"(?m)^(\s*model = (torch\.nn|nn|Model).*)": r"\1.cuda()"}
@@ -20,7 +20,7 @@ EDITS = {
     "README.md": MODEL | BATCH | {r"epochs\(100\)": "epochs(2)"},
     "docs/checkpoints.md": MODEL | BATCH | {"4096": "256", "=250": "=10"},
     "docs/local-training.md": MODEL | BATCH | {"4096": "256", "=100": "=5"},
-    "docs/loops.md": MODEL | {r"\(inputs\) - targets": "(inputs.cuda()) - targets.cuda()"},
+    "docs/own-algorithm.md": MODEL | {r"\(inputs\) - targets": "(inputs.cuda()) - targets.cuda()"},
     "docs/lightning.md": {},
     "docs/sharding.md": {
         r'dist.init_process_group\("gloo"\)': "import os\n"
@@ -72,6 +72,14 @@ def train(source, folder, ranks=1):
     assert len(re.findall(r"allocations: \d{3}", ran.stdout)) == 2 * ranks, "each rank must train on its GPU"
 
 
+@pytest.mark.parametrize("name", EDITS)
+def test_the_edits_still_fit_the_script(name):
+    """CI has no GPU, and would otherwise not notice a script that has moved or changed."""
+    compile(edited(name), name, "exec")
+
+
+@pytest.mark.gpu
+@pytest.mark.extended
 @pytest.mark.usefixtures("fork_server")
 @pytest.mark.parametrize("name", EDITS)
 def test_a_script_trains_on_two_replicas(name, tmp_path):
@@ -100,6 +108,8 @@ with ftkit.Manager() as manager:
 """
 
 
+@pytest.mark.gpu
+@pytest.mark.extended
 @pytest.mark.usefixtures("fork_server")
 def test_the_recipe_for_lanes_trains_with_its_workers(tmp_path):
     import pyarrow.parquet
