@@ -41,6 +41,9 @@ HELPERS = ("_test", "_test_utils", "checkpointing.http_transport_bench")
 
 NEEDS_FIXTURES = "diloco_regression_test"
 """This module's tests fail with torchft too, because the wheel lacks their files. They are not run."""
+RACE = re.compile(r"with_resiliency_\d+_send_recv .*but one failed while connecting")
+"""In this test, the last rank needs no peer, so it may close its group while a peer is still connecting."""
+RACE_ATTEMPTS = 4
 
 
 def translate_fault_hook(torchft):
@@ -190,6 +193,15 @@ def run_forked(test, log):
     return verdict
 
 
+def run_despite_race(test, title):
+    """Run a test again if it has failed by `RACE`. The verdict is that of the last attempt."""
+    for _ in range(RACE_ATTEMPTS):
+        verdict, why = run_forked(test, f"{title}.txt")
+        if not RACE.search(f"{title} {why}"):
+            break
+    return verdict, why
+
+
 def main():
     folder, pattern = Path(sys.argv[1]), "".join(sys.argv[2:])
     translate(folder)
@@ -208,7 +220,7 @@ def main():
                 if name == NEEDS_FIXTURES:
                     print(json.dumps([title, "fail", "the wheel lacks its fixture"]), flush=True)
                 elif title.startswith(f"{name}.") and re.search(pattern, title):
-                    print(json.dumps([title, *run_forked(test, f"{title}.txt")]), flush=True)
+                    print(json.dumps([title, *run_despite_race(test, title)]), flush=True)
 
 
 if __name__ == "__main__":

@@ -15,8 +15,6 @@ PAGE = Path(__file__).parents[2] / "docs/torchft.md"
 PACKAGES = ("torchft-nightly==2026.10.26", "parameterized==0.9.0")
 BY_TIMING = "test_join_timeout_behavior"
 """This test may pass on a fast machine. It counts as a failure anyway."""
-RACE = re.compile(r"with_resiliency_\d+_send_recv .*but one failed while connecting")
-"""In this test, the last rank needs no peer, so it may close its group while a peer is still connecting."""
 
 
 def listed(heading):
@@ -34,7 +32,6 @@ def test_nine_in_ten_pass_and_the_manual_explains_all_others(tmp_path, python_of
         assert verdict != "skip" or re.search("CUDA|GPU|NCCL|torchcomms|requires native", why), name
     ran = {name for name, verdict, _ in results if verdict != "skip"}
     failed = {name: why for name, verdict, why in results if verdict == "fail" or name.endswith(BY_TIMING)}
-    failed = {name: why for name, why in failed.items() if not RACE.search(f"{name} {why}")}
 
     internal = set()
     for modules, count in listed("Tests of torchft's internals"):
