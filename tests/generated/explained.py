@@ -17,11 +17,15 @@ def _expected(spec: Spec) -> list[str]:
     """Return some words of each warning that this script deserves, although it equals plain torch."""
     restarts = any(fault.kind in ("total loss", "preemption") for fault in spec.faults)
     has_checkpoints = bool(spec.checkpoint_every)
+    freezes = any(fault.kind in ("freeze", "hang") for fault in spec.faults)
+    has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
         "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
         "is not divided into lanes": spec.divides_stream,
         "because each replica reads its own data": spec.faults and spec.divides_stream,
-        "has no length, so ftkit cannot hold a scheduler": spec.faults and not spec.has_length,
+        "has no length, so ftkit cannot hold a scheduler": spec.faults and has_open_schedule,
+        # The others have gone on while this replica was frozen in a validation.
+        "the other replicas are not exchanging values now": freezes,
         # The script asks Trainer to resume even at its first start.
         "there is no checkpoint to resume from": spec.own_resume and spec.front == "trainer",
         # Either ftkit has saved nothing, or the script's own file can be newer than ftkit's checkpoint.

@@ -9,6 +9,8 @@ from tests.generated.spec import Fault, Spec
 
 LOSS = (Fault("total loss", step=3, delay=0, victim=0, absence=1),)
 RESUMES = Spec(own_resume=True, faults=LOSS)
+KILL = (Fault("kill", step=3),)
+FREEZE = (Fault("freeze", step=3),)
 
 
 @pytest.mark.parametrize(
@@ -16,6 +18,12 @@ RESUMES = Spec(own_resume=True, faults=LOSS)
     [
         ("planned_epochs has no effect", Spec(loader="lanes", planned_epochs=True), {"loader": "sampler"}),
         ("the stream is not divided into lanes", Spec(front="fabric", loader="stream"), {"front": "plain"}),
+        (
+            "the loader has no length, so ftkit cannot hold a scheduler",
+            Spec(loader="stream", scheduler="step", faults=KILL),
+            {"scheduler": "none"},
+        ),
+        ("the other replicas are not exchanging values now", Spec(faults=FREEZE), {"faults": KILL}),
         ("ALL TRAINING STATE IS LOST", RESUMES, {"checkpoint_every": 3}),
         ("ALL TRAINING STATE IS LOST", RESUMES, {"faults": ()}),
         (

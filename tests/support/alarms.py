@@ -26,7 +26,6 @@ ABOUT_FAULTS = re.compile(
             r"has waited \d+ s for its peers to reach a round",
             r"could not create the process group for the next quorum .* (while connecting|disconnected)",
             r"has waited \d+ s to average gradients with the other ranks",  # One of them hangs.
-            r"the other replicas are not exchanging values now",  # This one froze in a validation.
             r"the planned epochs have ended with (up to )?\d+ samples",
         ]
     )
