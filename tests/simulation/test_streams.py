@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from ftkit.core.model import BROKEN
-from ftkit.core.rank import Rank
+from ftkit.core.rank import LEAVE_S, Rank
+from tests.simulation import streams
 from tests.simulation.faults import Fault
 from tests.simulation.run import Schedule, draw_join, draw_planned, draw_saving, run
 from tests.simulation.streams import SavingStreamingProcess, StreamingProcess
@@ -33,19 +34,45 @@ def streaming(draw, seed):
     return replace(draw(seed), streams=True)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("draw", [draw_deaths, draw_join, draw_planned, draw_saving])
-@pytest.mark.parametrize(
+def draw_with_late_drains(seed: int) -> Schedule:
+    """Draw graceful joins and leaves, but let a drain end the quorum if a group has several ranks.
+
+    One rank may vote before the drain, while another still waits for a long stream. That vote cannot agree on
+    the next quorum, and afterwards the leaving replica has no time left for another step (`LEAVE_S`).
+    """
+    schedule = draw_planned(seed)
+    may_be_late = schedule.num_ranks > 1 and any(fault.what == "drain" for fault in schedule.faults)
+    return replace(schedule, expect="") if may_be_late else schedule
+
+
+SEEDS = pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.extended)], ids=["first", "more"]
 )
-def test_no_schedule_with_streams_breaks_an_invariant(draw, seeds):
+
+
+def check_streams(draw, seeds):
     num_streams = 0
     for seed in seeds:
         outcome = run(streaming(draw, seed))
         assert not outcome.violation, run(outcome.schedule, keep_story=True)
         num_streams += outcome.checks.job.num_streams
     assert num_streams
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("draw", [draw_deaths, draw_join, draw_with_late_drains, draw_saving])
+@SEEDS
+def test_no_schedule_with_streams_breaks_an_invariant(draw, seeds):
+    check_streams(draw, seeds)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@SEEDS
+def test_a_drain_costs_no_step_if_the_streams_are_shorter_than_its_wait(monkeypatch, seeds):
+    monkeypatch.setattr(streams, "STREAM_S", [seconds for seconds in streams.STREAM_S if seconds < LEAVE_S])
+    check_streams(draw_planned, seeds)
 
 
 def a_joiner_keeps_its_version_when_the_stream_breaks(patch):
