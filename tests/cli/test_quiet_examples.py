@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.alarms import false_alarms, mark
+from tests.support.ported_examples import PORTED
 
 ROOT = Path(__file__).parents[2]
 WRAPPER = """
@@ -20,15 +21,12 @@ sys.argv += ["--steps", "20"] * {script!r}.endswith("train_lm.py")
 runpy.run_path({script!r}, run_name="__main__")
 """
 NEEDS = {"finetuning": "transformers", "forecasting": "pytorch_forecasting", "ignite": "ignite"}
-OTHERS = {"ddp", "gossip", "peers", "ray_train", "tiny_lm", "train_titan", "train_titan_recipe"}
-"""These have no manager, or need Ray or torchtitan."""
-EXAMPLES = sorted({path.stem for path in (ROOT / "examples").glob("*.py")} - OTHERS)
 
 
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", PORTED)
 def test_an_example_gets_no_warning(start, tmp_path, name):
     if importlib.util.find_spec(NEEDS.get(name, "torch")) is None:
         pytest.skip(f"{NEEDS[name]} is not installed")

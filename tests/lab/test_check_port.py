@@ -11,10 +11,10 @@ import torch
 from ftkit.cli.main import main
 from tests.generated.job import IMPORTS
 from tests.runtime import warm
+from tests.support.ported_examples import EXAMPLES, PORTED
 
 SCRIPT = str(Path(__file__).with_name("ported_script.py"))
 LOOPS = str(Path(__file__).with_name("ported_loops.py"))
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 REFERENCE = ("--reference", f"{SCRIPT} original")
 slow, extended = pytest.mark.slow, pytest.mark.extended
 pytestmark = pytest.mark.timeout(600)
@@ -228,9 +228,8 @@ def test_a_correct_port_with_another_kind_of_loop_passes(check, variant, remark)
 
 
 @extended
-@pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.glob("*.py")} - {"ddp", "ray_train"}))
+@pytest.mark.parametrize("name", PORTED)
 def test_no_example_raises_an_alarm(check, name):
-    """Ray's example starts its own workers, and runs only in the closed network of tests/deploy."""
     imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
     flags = ("--reference", EXAMPLES / "ddp.py") if name == "ddp_ported" else ()
     with warm.forking(imports.get(name, ())):
