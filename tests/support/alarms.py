@@ -32,7 +32,7 @@ ABOUT_FAULTS = re.compile(
 )
 """The warnings that describe a fault or its cost."""
 _SLOWNESS = re.compile(
-    r"still waiting after \d+ s: \d+ of|setup has waited \d+ s for \d+ more|is a straggler"
+    r"still waiting after \d+ s: \d+ of|setup has waited \d+ s for \d+ more|is (no longer )?a straggler"
 )
 """The warnings that a replica is measurably slower than another, at its start or in its steps."""
 
