@@ -228,6 +228,7 @@ def test_a_correct_port_with_another_kind_of_loop_passes(check, variant, remark)
 
 
 @extended
+@pytest.mark.timeout(1800)  # train_lm.py needs about ten minutes of CPU time.
 @pytest.mark.parametrize("name", PORTED)
 def test_no_example_raises_an_alarm(check, name):
     imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
