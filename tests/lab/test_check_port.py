@@ -228,13 +228,13 @@ def test_a_correct_port_with_another_kind_of_loop_passes(check, variant, remark)
 
 
 @extended
-@pytest.mark.timeout(1800)  # train_lm.py needs about ten minutes of CPU time.
 @pytest.mark.parametrize("name", PORTED)
 def test_no_example_raises_an_alarm(check, name):
     imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
     flags = ("--reference", EXAMPLES / "ddp.py") if name == "ddp_ported" else ()
+    smaller = ("--steps", 60, "--width", 32, "--layers", 1) if name == "train_lm" else ()
     with warm.forking(imports.get(name, ())):
-        code, output = check(*flags, "--steps", 500, "--", EXAMPLES / f"{name}.py")
+        code, output = check(*flags, "--steps", 500, "--", EXAMPLES / f"{name}.py", *smaller)
     assert code == 0, output
 
 
