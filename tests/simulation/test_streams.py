@@ -34,37 +34,43 @@ def streaming(draw, seed):
     return replace(draw(seed), streams=True)
 
 
-def draw_with_late_drains(seed: int) -> Schedule:
-    """Draw graceful joins and leaves, but let a drain end the quorum if a group has several ranks.
-
-    One rank may vote before the drain, while another still waits for a long stream. That vote cannot agree on
-    the next quorum, and afterwards the leaving replica has no time left for another step (`LEAVE_S`).
-    """
-    schedule = draw_planned(seed)
-    may_be_late = schedule.num_ranks > 1 and any(fault.what == "drain" for fault in schedule.faults)
-    return replace(schedule, expect="") if may_be_late else schedule
-
-
 SEEDS = pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.extended)], ids=["first", "more"]
 )
 
 
 def check_streams(draw, seeds):
-    num_streams = 0
+    """Check the invariants, and return the schedule and the reason of each step that a member has lost."""
+    num_streams, failures = 0, []
     for seed in seeds:
         outcome = run(streaming(draw, seed))
         assert not outcome.violation, run(outcome.schedule, keep_story=True)
         num_streams += outcome.checks.job.num_streams
+        failures += [(outcome.schedule, why) for _, _, why in outcome.checks.failures]
     assert num_streams
+    return failures
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("draw", [draw_deaths, draw_join, draw_with_late_drains, draw_saving])
+@pytest.mark.parametrize("draw", [draw_deaths, draw_join, draw_saving])
 @SEEDS
 def test_no_schedule_with_streams_breaks_an_invariant(draw, seeds):
     check_streams(draw, seeds)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@SEEDS
+def test_only_a_drain_among_groups_of_several_ranks_may_cost_a_step_during_a_long_stream(seeds):
+    """One rank may vote before the drain, while another still waits for the stream.
+
+    That vote cannot agree on the next quorum, and afterwards the leaving replica has no time left for another
+    step (`LEAVE_S`). A join must never cost a step.
+    """
+    for schedule, why in check_streams(lambda seed: replace(draw_planned(seed), expect=""), seeds):
+        assert schedule.num_ranks > 1, schedule
+        assert why.endswith(": drain"), schedule
 
 
 @pytest.mark.slow
