@@ -194,11 +194,15 @@ def run_forked(test, log):
 
 
 def run_despite_race(test, title):
-    """Run a test again if it has failed by `RACE`. The verdict is that of the last attempt."""
+    """Run a test again if it has failed by `RACE`. The verdict is that of the last attempt.
+
+    Each attempt that has failed by the race gets a line of its own, whose verdict is `race`.
+    """
     for _ in range(RACE_ATTEMPTS):
         verdict, why = run_forked(test, f"{title}.txt")
         if not RACE.search(f"{title} {why}"):
             break
+        print(json.dumps([title, "race", why]), flush=True)
     return verdict, why
 
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import warnings
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -24,12 +25,15 @@ def listed(heading):
     return [(re.findall(r"`(.+?)`", names), int(count)) for names, count in rows]
 
 
+@pytest.mark.filterwarnings("always:an attempt of")
 def test_nine_in_ten_pass_and_the_manual_explains_all_others(tmp_path, python_offline):
     packages = install_apart(tmp_path / "packages", *PACKAGES)
     output = python_offline(tmp_path, "", "-m", "tests.torchft.suite", packages)
     results = [json.loads(line) for line in output.splitlines()]
     for name, verdict, why in results:
         assert verdict != "skip" or re.search("CUDA|GPU|NCCL|torchcomms|requires native", why), name
+        if verdict == "race":
+            warnings.warn(f"an attempt of {name} has failed by the test's own race: {why}", stacklevel=1)
     ran = {name for name, verdict, _ in results if verdict != "skip"}
     failed = {name: why for name, verdict, why in results if verdict == "fail" or name.endswith(BY_TIMING)}
 
