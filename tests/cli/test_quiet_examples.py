@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.alarms import false_alarms, mark
-from tests.support.ported_examples import PORTED
+from tests.support.ported_examples import EXAMPLES, PORTED
 
 ROOT = Path(__file__).parents[2]
 WRAPPER = """
@@ -30,7 +30,7 @@ NEEDS = {"finetuning": "transformers", "forecasting": "pytorch_forecasting", "ig
 def test_an_example_gets_no_warning(start, tmp_path, name):
     if importlib.util.find_spec(NEEDS.get(name, "torch")) is None:
         pytest.skip(f"{NEEDS[name]} is not installed")
-    script = ROOT / f"examples/{name}.py"
+    script = EXAMPLES / f"{name}.py"
     (tmp_path / "train.py").write_text(WRAPPER.format(root=str(ROOT), script=str(script)))
     job = start("launch", "--groups", 2, "--checkpoint-dir", "checkpoints", "--", "train.py")
     code, text = job.wait(500), job.text

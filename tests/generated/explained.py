@@ -15,7 +15,7 @@ def unexplained(spec: Spec, output: str) -> list[str]:
 
 def _expected(spec: Spec) -> list[str]:
     """Return some words of each warning that this script deserves, although it equals plain torch."""
-    restarts = any(fault.kind in ("total loss", "preemption") for fault in spec.faults)
+    restarts = any(fault.hits_all for fault in spec.faults)
     has_checkpoints = bool(spec.checkpoint_every)
     freezes = any(fault.kind in ("freeze", "hang") for fault in spec.faults)
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
