@@ -98,6 +98,7 @@ def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) 
             size = servers.db_bytes()
             assert full is not None
             full()
+            full()  # A retry finds that the first attempt has already compacted the history.
             client.put("/ftkit/j/x", b"x")
             assert servers.db_bytes() < size / 4
     finally:

@@ -16,6 +16,7 @@ from pathlib import Path
 import tenacity
 
 from ftkit.errors import ConfigError, EtcdError, EtcdNoSpace, EtcdUnavailable
+from ftkit.etcd.channel import Compacted
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
 from ftkit.etcd.keys import JobKeys
@@ -150,7 +151,9 @@ class Servers(EtcdCluster):
         """
         with self.client() as client:
             client.delete_prefix(_FILLER)
-            client.compact(client.list(_FILLER)[1])
+            # A full etcd gets no new revision, so a retry asks for the one that has already been compacted.
+            with contextlib.suppress(Compacted):
+                client.compact(client.list(_FILLER)[1])
         self._ctl("defrag")
         self._ctl("alarm", "disarm")
 
