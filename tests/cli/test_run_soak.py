@@ -129,11 +129,13 @@ def test_each_fault_is_one_row_with_the_right_host_and_changes_no_weight(
         cluster.wait_for_progress()
         for fault in rng.sample(FAULTS * (NUM_FAULTS // len(FAULTS)), NUM_FAULTS):
             rank = rng.randrange(NODES * NPROC)
-            host = cluster.steps(rank)[-1][0]
+            host = max(cluster.steps(rank), key=lambda one: int(one[2]))[0]
             truth.append((fault, host))
             pids = [] if fault in IN_A_RANK else descendants(cluster.hosts[host].pid)[1:]
             if fault in IN_A_RANK:
-                cluster.write(f"fault-{rank}", f"os.remove('fault-{rank}'); {IN_A_RANK[fault]}")
+                # A host that has just thawed still runs its old ranks, which must not take the fault.
+                order = f"if os.uname().nodename == {host!r}: os.remove('fault-{rank}'); {IN_A_RANK[fault]}"
+                cluster.write(f"fault-{rank}", order)
             send(pids, signal.SIGSTOP, *[signal.SIGKILL] * (fault == "lose"))
             cluster.wait_for_progress()
             send(pids * (fault == "freeze"), signal.SIGCONT)
