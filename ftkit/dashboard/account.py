@@ -284,7 +284,7 @@ class _Story:
 
     def _add(self, event: Event, kind: str) -> Fault:
         fault = _row(event, kind)
-        if (
+        while (  # A step fails after each `timeout` until a hung rank is killed.
             self.faults
             and self.faults[-1].kind == "failed step"
             and (
@@ -293,7 +293,8 @@ class _Story:
             )
         ):
             symptom = self.faults.pop()  # The peers have noticed this fault first.
-            fault.cost_s, self.costs.new = symptom.cost_s, [f for f in self.costs.new if f is not symptom]
+            fault.cost_s += symptom.cost_s
+            self.costs.new = [f for f in self.costs.new if f is not symptom]
         self.faults.append(fault)
         self.costs.new.append(fault)
         return fault

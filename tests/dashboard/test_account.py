@@ -95,6 +95,16 @@ def test_a_failure_without_a_death_is_a_fault_unless_another_one_explains_it() -
     assert not account(resume).faults
 
 
+@pytest.mark.parametrize("num_retries", [1, 2, 9])
+def test_a_hang_explains_every_retry_of_its_step_but_no_earlier_failure(num_retries: int) -> None:
+    earlier = quorum(12, 2, "a1 b1", 10, error="reset"), progress(20, 2, 18, 18, failures=2)
+    retries = [quorum(80 + 60 * n, 3 + n, "a1 b1", 18, error="timeout") for n in range(num_retries)]
+    hang = own(620, "exit", "b1", "rank 1: hung after step 18 for 600 s (progress_timeout)", step=18)
+    after = quorum(621, 20, "a1", 18), progress(622, 20, 19, 19, failures=603)
+    found = told(*earlier, *retries, hang, *after).faults
+    assert [(fault.kind, fault.cost_s) for fault in found] == [("failed step", 2), ("hang", 601)]
+
+
 def test_a_sick_replica_and_its_exit_are_one_fault() -> None:
     assert faults(own(11, "sick", "b1"), own(12, "exit", "b1", "gave up: it is sick")) == [("b", "sick")]
 
