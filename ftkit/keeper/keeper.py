@@ -266,7 +266,10 @@ class Keeper:
                 self._reach.trains()
             case ev.Listed(section="members"):
                 self._loop.call_soon(self._check_reach)
+            case ev.Failed():
+                self._liveness.note_retry()
             case ev.Want():
+                self._liveness.note_retry()
                 self._loop.call_later(FIRST_S, self._absentees.look)
             case ev.Changed(section="tickets"):
                 self._absentees.heard(event.name)

@@ -52,6 +52,8 @@ class _Process:
     since: float = 0.0
     """The start time of the phase that the rank was in at the last check."""
     busy_s: float = 0.0
+    is_retrying: bool = False
+    """Whether the group has left a quorum since the rank's last progress."""
     mark: int = 0
     silent_s: float = 0.0
     """The seconds since the rank last wrote to its progress record."""
@@ -125,6 +127,11 @@ class LivenessMonitor:
     def reports(self, rank: int) -> bool:
         """Return True if this rank's process is monitored, so that its exit will be reported."""
         return rank in self._processes
+
+    def note_retry(self) -> None:
+        """Record that the group is leaving its quorum, so that background threads may redo the step."""
+        for process in self._processes.values():
+            process.is_retrying = True
 
     def kill(self) -> None:
         """Kill all monitored processes. Using pidfds makes this safe against pid reuse."""
@@ -204,15 +211,21 @@ class LivenessMonitor:
 
         The limit is `progress_timeout`. Inside a `Manager.section` block, the limit of that block applies
         instead. Time spent waiting for other replicas does not count.
+
+        A wait normally restarts the count, because the script has reached another collective. During a retry,
+        it only pauses the count. The salvager of a hung rank regroups after each `timeout`, and its waits
+        would otherwise keep a longer limit from ever expiring.
         """
-        # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
-        works = progress is not None and progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
-        is_busy = progress is not None and (
-            (works and not progress.pending) or self._awaits_own_rank(progress)
-        )
-        if progress is None or not is_busy or progress.since != process.since:
+        if progress is None or progress.since != process.since:
             process.busy_s = 0.0
+            process.is_retrying = False
             process.since = 0.0 if progress is None else progress.since
+            return
+        # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
+        works = progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING) and not progress.pending
+        if not (works or self._awaits_own_rank(progress)):
+            if not process.is_retrying:
+                process.busy_s = 0.0
             return
         process.busy_s += passed
         limit_s, name = self._progress_timeout or math.inf, "progress_timeout"

@@ -428,6 +428,20 @@ class TestLiveness:
             child.wait()
         self.wait_until(lambda: len(self.seen) == 3)
 
+    @pytest.mark.parametrize(("retry", "hangs"), [("none", False), ("current", True), ("past", False)])
+    def test_short_waits_count_as_progress_except_during_a_retry(self, retry, hangs):
+        """A long evaluation with collectives must survive, but not a hung rank whose salvager regroups."""
+        since = 1.0 if retry == "past" else 0.0
+        readings = [RankProgress(phase=StepPhase.COMPUTE, pending=n % 2, since=since) for n in range(12)]
+        waiting = RankProgress(phase=StepPhase.WAITING)
+        monitor = self.monitor(lambda _: readings.pop() if readings else waiting, progress_timeout=0.35)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+            monitor.add(0, child.pid)
+            if retry != "none":
+                monitor.note_retry()
+            self.wait_until(lambda: self.seen or not readings)
+        assert any("hung" in what for _, what in self.seen) == hangs
+
     def test_a_process_that_is_not_on_this_host_cannot_be_watched(self):
         monitor = self.monitor()
         assert not monitor.add(0, 2**22 + 1)
