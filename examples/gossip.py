@@ -13,6 +13,8 @@ from ftkit.config import Settings
 from ftkit.errors import GroupError
 from transport import HTTPTransport, TransportError
 
+if len(sys.argv) not in (2, 3):
+    sys.exit("usage: gossip.py NAME [STEPS]")
 name, steps = sys.argv[1], int(sys.argv[2]) if len(sys.argv) > 2 else 20_000
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -7,6 +7,8 @@ import sys
 
 import ftkit
 
+if len(sys.argv) != 3:
+    sys.exit("usage: peers.py NAME URL")
 name, url = sys.argv[1:]
 with ftkit.Membership(name, {"url": url}, job="peers") as membership:
     quorum = None
