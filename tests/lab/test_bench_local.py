@@ -40,7 +40,7 @@ def test_a_sync_interval_too_short_for_a_kill_between_rounds_is_rejected(
     assert "at least 10" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.timing
 def test_a_slow_group_barely_delays_a_fast_group(capsys: pytest.CaptureFixture[str]) -> None:
     """The fast group makes twice as many steps, and neither group waits for the other."""

@@ -50,7 +50,7 @@ def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
         assert machines.num_bytes > 2_000_000
 
 
-@pytest.mark.long
+@pytest.mark.extended
 @pytest.mark.timing
 @pytest.mark.timeout(600)
 def test_local_training_beats_data_parallel_over_a_slow_link() -> None:
