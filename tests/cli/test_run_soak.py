@@ -91,6 +91,10 @@ class Cluster:
         """Return the host, the pid and the step of each step that a rank has committed."""
         return re.findall(rf"/{rank}\] (\S+) pid (\d+) step (\d+)", self.log.read_text())
 
+    def host_of(self, rank):
+        """Return the host of a rank's highest step. The last line may be a late one of a thawed host."""
+        return max(self.steps(rank), key=lambda one: int(one[2]))[0]
+
     def wait_for_progress(self):
         """Wait until a new start has trained beyond all earlier ones."""
         before = self.steps(0)
@@ -129,7 +133,7 @@ def test_each_fault_is_one_row_with_the_right_host_and_changes_no_weight(
         cluster.wait_for_progress()
         for fault in rng.sample(FAULTS * (NUM_FAULTS // len(FAULTS)), NUM_FAULTS):
             rank = rng.randrange(NODES * NPROC)
-            host = max(cluster.steps(rank), key=lambda one: int(one[2]))[0]
+            host = cluster.host_of(rank)
             truth.append((fault, host))
             pids = [] if fault in IN_A_RANK else descendants(cluster.hosts[host].pid)[1:]
             if fault in IN_A_RANK:
@@ -139,8 +143,8 @@ def test_each_fault_is_one_row_with_the_right_host_and_changes_no_weight(
             send(pids, signal.SIGSTOP, *[signal.SIGKILL] * (fault == "lose"))
             cluster.wait_for_progress()
             send(pids * (fault == "freeze"), signal.SIGCONT)
-        cluster.write("last", last := str(int(cluster.steps(0)[-1][2]) + 30))
-        nodes = {cluster.steps(rank)[-1][0] for rank in range(NODES * NPROC)}
+        cluster.write("last", last := str(max(int(step) for _, _, step in cluster.steps(0)) + 30))
+        nodes = {cluster.host_of(rank) for rank in range(NODES * NPROC)}
         assert [cluster.hosts[name].wait(120) for name in nodes] == [0] * NODES
     finally:
         for process in cluster.hosts.values():
