@@ -33,7 +33,9 @@ def test_nine_in_ten_pass_and_the_manual_explains_all_others(tmp_path, python_of
     for name, verdict, why in results:
         assert verdict != "skip" or re.search("CUDA|GPU|NCCL|torchcomms|requires native", why), name
         if verdict == "race":
-            warnings.warn(f"an attempt of {name} has failed by the test's own race: {why}", stacklevel=1)
+            warnings.warn(
+                f"an attempt of {name} has failed to connect, perhaps by a race: {why}", stacklevel=1
+            )
     ran = {name for name, verdict, _ in results if verdict != "skip"}
     failed = {name: why for name, verdict, why in results if verdict == "fail" or name.endswith(BY_TIMING)}
 
