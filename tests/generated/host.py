@@ -170,6 +170,8 @@ class Replica(Host):
             Path(f"ready-{self.order['after']}").touch()
 
         ftkit.Manager.__init__ = create_and_observe
+        # A loader's worker would inherit an armed fault, and strike it again in the dataset's lines.
+        os.register_at_fork(after_in_child=partial(sys.settrace, None))
         super().run()
 
     def observe(self) -> None:
