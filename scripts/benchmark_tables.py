@@ -77,7 +77,7 @@ TABLES = {
             "Mean replicas": "{replicas:.1f}",
             "Samples": "{samples:,}",
             "Loss after all steps": _ranged("loss", 3),
-            "Less DDP's with the same seed": _ranged("over_ddp", 3),
+            "Difference from DDP with the same seed": _ranged("over_ddp", 3),
             "DDP's steps to that loss": "{ddp_steps_to_loss[0]:.0f}",
             "Loss after equal samples": _ranged("loss_at_equal_samples", 3),
         },
@@ -112,7 +112,7 @@ TABLES = {
         "--systems ftkit,torchft,torchrun",
         "System",
         {
-            "Loss of a kill, s": "{lost_s:.2f} ({lost_spread_s[1]:.2f} to {lost_spread_s[2]:.2f})",
+            "Mean loss of a kill, s": "{lost_s:.2f} ({lost_spread_s[1]:.2f} to {lost_spread_s[2]:.2f})",
             "Pause, s": "{pause_s:.2f}",
             "Time until the victim trains, s": "{back_after_s:.1f}",
             "Throughput": "{share_percent:.1f}%",
