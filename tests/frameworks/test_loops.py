@@ -348,6 +348,23 @@ def test_a_break_after_unaveraged_metrics_gets_a_warning(script: Any, caplog: An
     assert ("left its loop in a failed step" in caplog.text) == fails
 
 
+def test_an_error_of_ftkit_after_unaveraged_metrics_is_not_taken_for_a_break(script, caplog):
+    """Python closes the loop over epochs in the same way after an exception as after a `break`."""
+    manager = script[0]
+    model, optimizer, loader = ftkit.prepare(*script, DataLoader(DATA, 2))
+
+    def keep_failing():
+        for _ in manager.epochs(1):
+            for batch in loader:
+                fail(manager)
+                manager.average_metrics({"loss": 0.0})
+                run(model, optimizer, [batch])
+
+    with pytest.raises(FtkitError, match="max_retries"):
+        keep_failing()
+    assert "left its loop in a failed step" not in caplog.text
+
+
 def stop_early(hook: Hook) -> list[int]:
     """Stop after three epochs without an improvement, and return the epochs that have ended."""
     model, stats = nn.Linear(1, 1), {"bad": 0, "ended": []}

@@ -230,6 +230,7 @@ class TrainingStep:
 
         The watchdog then does not need to kill the process.
         """
+        self.lacks_averages = False  # The error closes the script's loops, which must not count as a `break`.
         if not self.in_background:  # Otherwise the error has yet to reach the training thread.
             self.told()
 
