@@ -1,8 +1,8 @@
-"""Decide which warnings of ftkit are true for a generated script. All other warnings are false alarms."""
+"""Decide which warnings and errors of ftkit are true for a generated script. All others are false alarms."""
 
 from __future__ import annotations
 
-from tests.generated.spec import Spec
+from tests.generated.spec import Fault, Spec
 from tests.support.alarms import false_alarms
 
 
@@ -11,6 +11,17 @@ def unexplained(spec: Spec, output: str) -> list[str]:
     expected = _expected(spec)
     alarms = false_alarms(output, has_faults=bool(spec.faults))
     return [text for text in alarms if not any(words in text for words in expected)]
+
+
+def explains_exit(spec: Spec, error: str, fault: Fault, *, steps_after: int) -> bool:
+    """Return whether a replica may exit with `error` when it restarts after `fault`.
+
+    No collective follows a `break`, so the peers may finish before they learn that the writer has died after
+    the last step. Nobody has saved in its place then, and only a checkpoint could repeat the script's end.
+    """
+    has_lost_writer = (fault.kind, fault.victim, steps_after) == ("kill", 0, 0)
+    is_final = spec.stops_early and not (spec.checkpoint_every or spec.snapshots)
+    return error.startswith("FailedAfterTraining") and has_lost_writer and is_final
 
 
 def _expected(spec: Spec) -> list[str]:

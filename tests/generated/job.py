@@ -20,6 +20,7 @@ from pathlib import Path
 from ftkit.core.notice import EXIT_S
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.guardian import die_with_parent
+from tests.generated.explained import explains_exit
 from tests.generated.spec import JOINS, Spec
 from tests.runtime import warm
 
@@ -245,9 +246,22 @@ class Job(_Processes):
     def _has_exited(self, index: int) -> bool:
         return all(process.child.poll() is not None for process in self._replicas[index])
 
+    def _has_failed(self, process: Process) -> bool:
+        if not process.child.poll():
+            return False
+        if (number := process.order["after"]) < 0:
+            return True
+        done = max((note["step"] + 1 for one in self.processes for note in one.notes("commit")), default=0)
+        steps_after = done - int((self.folder / f"struck-{number}").read_text())
+        return not explains_exit(
+            self.spec, process.error(), self.spec.faults[number], steps_after=steps_after
+        )
+
     def _check_exits(self, indices, unless: Path | None = None) -> None:
         """Raise if a process of these replicas has failed, unless that file announces a fault."""
-        failed = [process for index in indices for process in self._replicas[index] if process.child.poll()]
+        failed = [
+            process for index in indices for process in self._replicas[index] if self._has_failed(process)
+        ]
         if not failed or (unless and unless.exists()):
             return
         error = failed[0].error()

@@ -1,10 +1,10 @@
-"""A warning is accepted only from a generated script to which it applies."""
+"""A warning or an error is accepted only from a generated script to which it applies."""
 
 from dataclasses import replace
 
 import pytest
 
-from tests.generated.explained import unexplained
+from tests.generated.explained import explains_exit, unexplained
 from tests.generated.spec import Fault, Spec
 
 LOSS = (Fault("total loss", step=3, delay=0, victim=0, absence=1),)
@@ -37,3 +37,15 @@ def test_the_same_warning_is_a_false_alarm_for_another_script(warning, spec, cha
     output = f"keeper of a WARNING: {warning}\nkeeper of a WARNING: another\n"
     assert unexplained(spec, output) == ["another"]
     assert unexplained(replace(spec, **change), output) == [warning, "another"]
+
+
+def test_only_a_writer_that_was_killed_just_before_a_break_may_report_a_missing_result():
+    spec, kill = Spec(stops_early=True), Fault("kill", step=6, victim=0)
+    error = "FailedAfterTraining: training has ended at step 6"
+    assert explains_exit(spec, error, kill, steps_after=0)
+    assert not explains_exit(spec, error, kill, steps_after=1)
+    assert not explains_exit(spec, "KeyError: 'loss'", kill, steps_after=0)
+    for other in (replace(kill, victim=1), replace(kill, kind="sigterm")):
+        assert not explains_exit(spec, error, other, steps_after=0)
+    for other in (Spec(), replace(spec, checkpoint_every=3)):
+        assert not explains_exit(other, error, kill, steps_after=0)
