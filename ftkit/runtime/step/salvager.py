@@ -95,9 +95,12 @@ class Salvager:
         quorums, collectives, rank = self._quorums, self._collectives, self._quorums.rank
         with quorums.driving:
             while rank.error or rank.resumes:
-                collectives.pause()
-                if not rank.resumes:  # otherwise the group's ranks have already agreed to resume
+                if rank.resumes:  # The group's ranks have already agreed to resume.
+                    collectives.pause()
+                else:
+                    # The abort comes first, because a launch holds the queue's lock while it waits for peers.
                     quorums.abort_collectives()
+                    collectives.pause()
                     if collectives.opened or collectives.failed:
                         break
                     quorums.agree(can_salvage=self._may_salvage())
