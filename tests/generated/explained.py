@@ -42,5 +42,11 @@ def _expected(spec: Spec) -> list[str]:
         # Either ftkit has saved nothing, or the script's own file can be newer than ftkit's checkpoint.
         "ALL TRAINING STATE IS LOST": restarts and spec.own_resume and not has_checkpoints,
         "the script has loaded a state after": restarts and spec.own_resume and has_checkpoints,
+        # All replicas were lost after the final checkpoint.
+        "skipping the loop, because the job has already completed": restarts and has_checkpoints,
+        # The peers have stored a newer checkpoint, and deleted the one that a frozen replica was writing.
+        ".safetensors: FileNotFoundError": freezes and has_checkpoints,
+        # The keeper logs the error that `explains_exit` judges.
+        "but the rest of the script has failed on": spec.faults and spec.stops_early,
     }
     return [words for words, holds in conditions.items() if holds]

@@ -31,6 +31,21 @@ FREEZE = (Fault("freeze", step=3),)
             replace(RESUMES, checkpoint_every=3),
             {"own_resume": False},
         ),
+        (
+            "skipping the loop, because the job has already completed its 3 epochs",
+            Spec(faults=LOSS, checkpoint_every=3),
+            {"faults": FREEZE},
+        ),
+        (
+            "could not write rank0-writer0-0.safetensors: FileNotFoundError",
+            Spec(faults=FREEZE, checkpoint_every=3),
+            {"faults": KILL},
+        ),
+        (
+            "training has ended at step 6, but the rest of the script has failed on trainer-0",
+            Spec(faults=KILL, stops_early=True),
+            {"stops_early": False},
+        ),
     ],
 )
 def test_the_same_warning_is_a_false_alarm_for_another_script(warning, spec, change):
