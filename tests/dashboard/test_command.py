@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import pty
-import select
 import signal
 import socket
 import subprocess
@@ -13,6 +12,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from multiprocessing import connection
 from pathlib import Path
 
 import pytest
@@ -113,7 +113,7 @@ def test_the_terminal_shows_the_job(tmp_path: Path, etcd_url: str, job: str) -> 
             seen, deadline = "", time.monotonic() + 30
             while not ("training" in seen and "reason 3" in seen and "in quorum" in seen):
                 assert time.monotonic() < deadline, seen
-                if select.select([ours], [], [], 0.2)[0]:
+                if connection.wait([ours], 0.2):
                     seen += os.read(ours, 65536).decode(errors="replace")
             run.send_signal(signal.SIGTERM)
             assert run.wait(20) == 0

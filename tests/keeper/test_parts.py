@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import select
 import signal
 import subprocess
 import sys
 import time
 from collections import deque
 from collections.abc import Iterator
+from multiprocessing import connection
 from typing import Any, ClassVar
 
 import pytest
@@ -362,7 +362,7 @@ class TestLiveness:
         files = child.stdout.fileno()
 
         def on_end(rank, how):
-            open_then.append(not select.select([files], [], [], 0)[0])
+            open_then.append(not connection.wait([files], 0))
             self.see(rank, how)
 
         monitor = self.monitor(on_end=on_end, freeze_grace=1, mutex=reader.mutex)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -10,6 +11,7 @@ import time
 import pytest
 
 from ftkit.lab.faults.netns import Machines, missing
+from transport.net import raise_file_limit
 
 RECEIVE = """
 import socket, sys
@@ -32,7 +34,18 @@ with socket.create_connection((sys.argv[1], 7000)) as one:
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
+@pytest.fixture
+def many_open_files():
+    """Use up the descriptors that `select` can watch."""
+    raise_file_limit()
+    descriptors = [os.open(os.devnull, os.O_RDONLY) for _ in range(1024)]
+    yield
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("many_open_files")
 def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
     """The greeting arrives after two round trips, and then two megabytes are sent."""
     with Machines(("a", "b"), bytes_per_s=2e6, delay_s=0.1) as machines:

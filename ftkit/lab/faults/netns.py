@@ -224,9 +224,15 @@ class Machines(Closing):
             self._deliver(packet, fds)
 
         addresses = {fd: address for address, fd in fds.items()}
+        poll = select.poll()  # `select.select` fails in a process with more than 1,024 open files.
+        for fd in addresses:
+            poll.register(fd, select.POLLIN)
         while not self._closed:
             wait_s = min(0.1, max(0.0, events[0][0] - time.monotonic())) if events else 0.1
-            for fd in select.select(addresses, [], [], wait_s)[0]:
+            ready = poll.poll(int(1000 * wait_s))
+            if not ready and 0 < wait_s < 0.001:  # `poll` waits only for whole milliseconds.
+                time.sleep(wait_s)
+            for fd, _ in ready:
                 for packet in _packets(fd):
                     if (begin := queue(("out", addresses[fd]), time.monotonic(), packet)) is not None:
                         heapq.heappush(events, (begin, next(numbers), switch, packet))
