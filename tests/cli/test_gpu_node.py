@@ -35,7 +35,7 @@ def launch(start, folder, etcd_url, job, *flags):
         script = script.replace(old, new)
     (folder / "train.py").write_text(script + "\nprint('replicas:', manager.num_participants())\n")
     words = re.search(r"^    ftkit launch (.*)", readme.TEXT, re.MULTILINE)[1].split()
-    words = [folder / word if word in ("train.py", "checkpoints") else word for word in words]
+    words = [folder / word if word in ("train.py", "checkpoints-2") else word for word in words]
     return start("launch", "--etcd", etcd_url, "--job", job, *flags, *words)
 
 
@@ -56,7 +56,7 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
     )
     assert run.wait(300) == 0, run.text
     assert run.text.count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 34
+    assert CheckpointStore(str(tmp_path / "checkpoints-2")).checkpoints()[0].step == 34
 
 
 @pytest.mark.gpu
