@@ -95,7 +95,9 @@ def find_blame(outcome: StartOutcome, nproc: int) -> Blame:
 
     def weight(key: str) -> tuple[bool, ...]:
         one = outcome.symptoms[key]
-        return one.status in _NEVER_A_VICTIM, is_first(one), is_first(one) and is_local(one)
+        # A launcher kills all its ranks if one stays suspended, and the keeper may report any of them.
+        has_led_to_kill = one.failure.kind is Kind.FROZEN and key == next(iter(outcome.symptoms))
+        return one.status in _NEVER_A_VICTIM, has_led_to_kill, is_first(one), is_first(one) and is_local(one)
 
     key = max((key for key, one in outcome.symptoms.items() if may_be_cause(one)), key=weight, default=None)
     if key is None:

@@ -298,6 +298,20 @@ def test_a_suspended_rank_is_killed_after_progress_timeout(policy):
         assert (KILL in group.at(now)) == (now == 20)
 
 
+@pytest.mark.parametrize("seen_first", [2, 3])
+def test_a_suspended_rank_is_blamed_whichever_killed_rank_the_keeper_notices_first(seen_first):
+    """Its node kills both of its ranks, and the ranks of the other nodes then exit without a traceback."""
+    group = Group(3, 2, settings={"progress_timeout": 10}, **RUN)
+    for now in (0, 10):
+        group.nodes[1].attempt.see_suspended([3], now)
+        group.at(now)
+    group.hear(trained_to(5, failure=Failure(Kind.CRASH, "host-1", seen_first)))
+    for rank, status in ((2, -9), (3, -9), (4, 1), (5, 1), (1, 1), (0, 1)):
+        group.exit(rank, status)
+    verdicts = {(event.host, event.text) for event in group.events if event.kind == "verdict"}
+    assert verdicts == {("host-1", "rank 3 was suspended")}
+
+
 def test_a_late_message_of_the_last_keeper_does_not_end_the_next_start():
     status = StatusTracker("job", ["a"], 0.0)
     status.receive(Position("a", "old", 0, 5, None), 0.0)
