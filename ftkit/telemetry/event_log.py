@@ -224,7 +224,8 @@ class LogWriter:
     def __init__(self, open_folder: Callable[[], Folder], limit: int, *, warns: bool = False) -> None:
         """Prepare the writer. The thread calls `open_folder` before each write, and it may fail or block.
 
-        With `warns`, the first failure is a warning. Other messages already report the outages of etcd.
+        With `warns`, the first failure that a retry does not repair is a warning. A single failure is normal
+        at a job's start, while a peer still creates the directory. Other messages report the outages of etcd.
         """
         self._level = logging.WARNING if warns else logging.INFO
         self._open_folder, self._limit = open_folder, limit
@@ -266,14 +267,17 @@ class LogWriter:
         # Loading a store's client takes seconds, which an exit should not wait for.
         with suppress(Exception):
             self._open_folder()
-        is_last = False
+        is_last = is_retry = False
         while not is_last:
             is_last = self._closed.wait(_GATHER_S)
             try:
                 while self._pending:
                     self._flush(self._open_folder())
+                is_retry = False
             except Exception as error:
-                self._complain(str(error))
+                if is_retry or is_last:
+                    self._complain(str(error))
+                is_retry = True
                 self._closed.wait(_RETRY_S)
 
     def _flush(self, folder: Folder) -> None:

@@ -127,6 +127,25 @@ def test_a_failed_write_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     writer.close(30.0)
 
 
+@pytest.mark.parametrize(("num_failures", "num_warnings"), [(1, 0), (2, 1), (3, 1)])
+def test_only_a_failed_retry_gets_a_warning(tmp_path, monkeypatch, caplog, num_failures, num_warnings):
+    """At a healthy start, a keeper may try to write before the first member has locked the directory."""
+    monkeypatch.setattr(event_log, "_RETRY_S", 0.01)
+    errors = [StorageError("it has no owner.json")] * (1 + num_failures)  # The first call writes nothing.
+
+    def open_folder():
+        if errors:
+            raise errors.pop()
+        return Disk(tmp_path)
+
+    writer = LogWriter(open_folder, 10**6, warns=True)
+    writer.add(*events(3))
+    writer.start()
+    wait_until(lambda: read(Disk(tmp_path))[0] == events(3), 30, "the last attempt")
+    writer.close(30.0)
+    assert sum(record.levelname == "WARNING" for record in caplog.records) == num_warnings
+
+
 def test_a_store_that_hangs_blocks_no_caller_and_fills_no_memory(tmp_path: Path) -> None:
     answers = threading.Event()
     writer = LogWriter(lambda: answers.wait() and Disk(tmp_path), 10**8)
