@@ -188,7 +188,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
         return prepared.scaler(item)
     if is_scheduler(item):
         _register(prepared, "scheduler", item)
-        loops_of(manager).failed_schedule.note_scheduler()
+        loops_of(manager).note_scheduler()
         return item
     if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
         size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size

@@ -347,7 +347,9 @@ class Script:
         elif self.state is State.HEAD and stage > Stage.HEAD:
             self._handle(Event.JOB_IS_AHEAD)
         self.epoch = epoch
+        is_in_failed_step = self._undo is Undo.DUE and not self._running
         self._move(stage, ended, ended if has_moved or not self._running else ended - passed)
+        self._undo = Undo.DUE if is_in_failed_step else Undo.NEVER
         self.finished_limit = int(position.get("finished", 0))
         self.num_iterations = position.get("iterations")
         return [Do.SET_ROLE] if self.is_stale else []
@@ -356,7 +358,8 @@ class Script:
         """Protect a completely loaded state from the script, unless a head that counts is running."""
         self.has_tail_mark = has_tail_mark
         actions = [Do.MARK_TAIL] if has_tail_mark else []
-        if self._running and (self.is_stale or self.stage > Stage.HEAD or not self.is_in_epoch):
+        is_repeated = self._running and (self.is_stale or self.stage > Stage.HEAD or not self.is_in_epoch)
+        if is_repeated or self._undo is Undo.DUE:  # The rest of a failed step's body may follow in any loop.
             self._undo = Undo.DUE
             actions.append(Do.MARK)
         return actions

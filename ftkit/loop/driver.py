@@ -13,9 +13,9 @@ from ftkit.core.role import Role, RoleEvent
 from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.errors import FtkitError
 from ftkit.loop.epoch_loaders import EpochLoaders
-from ftkit.loop.failed_schedule import FailedSchedule
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.lone_exit import LoneExit
+from ftkit.loop.lost_calls import LostCalls
 from ftkit.loop.pace import Pace, steps_left
 from ftkit.loop.repeats import undone, without_new_groups
 from ftkit.loop.savepoint import Savepoint
@@ -111,7 +111,7 @@ class Loops(Feature):
         self._save_final = save_final
         self._lone_exit = lone_exit
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
-        self.failed_schedule = FailedSchedule(self.small)
+        self._lost = LostCalls(self.small)
         self.defer_heals = step.questions.defer_heals
         self.release_heals = step.release_heals
         self.pace = Pace()
@@ -133,7 +133,7 @@ class Loops(Feature):
         self._last_tail_numbers: dict[str, Any] = {}
         """The numbers in the dicts before the last tail that the job has run to its end."""
         self._has_steps = self._read_before_join = self._saved_after_break = False
-        self._is_exiting = False
+        self._is_exiting = self._has_scheduler = self._has_plain_loop = False
         self._warned: set[str] = set()
         watch.is_own = lambda: not (watch.is_managed or step.passes.has_framework)
         step.is_tail_repeated = self._is_tail_repeated
@@ -144,6 +144,11 @@ class Loops(Feature):
     @property
     def _is_rehearsal(self) -> bool:
         return self._step.rank.role is Role.REHEARSING
+
+    @property
+    def _undoes_only_schedules(self) -> bool:
+        """Whether a plain loop over `ftkit.DataLoader` runs, whose dicts may count the failed steps."""
+        return self._has_plain_loop and not self._step.passes.has_loop
 
     def warn(self, message: str, *arguments: object) -> None:
         """Log a warning, unless it was logged before."""
@@ -159,8 +164,10 @@ class Loops(Feature):
                 case Do.RELEASE:
                     self._repeats.close()
                 case Do.MARK:
-                    self._mark = self.small.savepoint()
+                    self._mark = self.small.savepoint(only_schedules=self._undoes_only_schedules)
                 case Do.RESTORE:
+                    if self._undoes_only_schedules:
+                        self._lost.before_undo(self._mark)
                     self._mark.restore()
                 case Do.PROTECT:
                     if not self._is_rehearsal:  # Otherwise a heal follows.
@@ -348,12 +355,17 @@ class Loops(Feature):
         if is_first or self._turns.has_overrun:  # The last body may have begun this batch's step.
             self._end_iteration()
         if not is_led:
-            self.failed_schedule.before_batch()
+            self._has_plain_loop = self._has_scheduler
+            self._lost.give_back()
             self._hold_schedulers(is_batch_over=self.pace.waits)
         elif not self._begin_step(name, lambda: source.has_ended(script.epoch)):
             return None
         begun = self._step.passes.step
         batch = source.draw(script.epoch if script.is_in_epoch else None)
+        if self._undoes_only_schedules:  # The loader begins the step, and may have given one up.
+            self._carry_out(
+                script.start_afresh() if batch is None else script.take_back() + script.begin_batch()
+            )
         if source.repeats_steps and self._step.passes.step != begun:
             if not is_led:
                 self._step.passes.note_begun_by_loader()
@@ -455,7 +467,6 @@ class Loops(Feature):
     def _take_back_batch(self) -> None:
         """Undo a failed step, and any updates that were committed in the same iteration."""
         self.iterations.take_back()
-        self.failed_schedule.take_back()
         self._carry_out(self.script.take_back())
         self._hold_schedulers(is_batch_over=False)
 
@@ -469,6 +480,10 @@ class Loops(Feature):
             self.iterations.end()
 
     # -- the script's other calls ----------------------------------------------------------------------
+
+    def note_scheduler(self) -> None:
+        """Record that the script has prepared a scheduler. In a plain loop, others guard their calls."""
+        self._has_scheduler = True
 
     def note_writer_query(self) -> None:
         """Record that the script asks whether it should save, and stop it if it has left its loop alone."""
@@ -509,7 +524,8 @@ class Loops(Feature):
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.pace.commit()
-        self.failed_schedule.forget()
+        if self._undoes_only_schedules:
+            self._lost.note_commit(self._mark)
         self.script.commit()
         if self.script.iteration is not None:
             self._turns.commit(self.script.iteration)
@@ -523,10 +539,8 @@ class Loops(Feature):
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
         self.pace.abort()
-        if self._step.passes.has_loop:
+        if self._step.passes.has_loop or self._has_plain_loop:
             self._carry_out(self.script.abort())
-        else:
-            self.failed_schedule.note_failure()
 
     def before_exit(self, *, ended: bool) -> None:
         """Let the last checkpoint hold the start of an iteration that this replica cannot complete."""
@@ -558,7 +572,7 @@ class Loops(Feature):
         """Return the position in the loops, with what a receiver needs to continue within the epoch."""
         script = self.script
         found = self._position(is_replicated=self._state.in_callback)
-        optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
+        optional: dict[str, object] = {"last_tail": self._last_tail_numbers, "undone": self._lost.undone}
         optional["renews_loaders"] = self.epoch_loaders.were_used
         optional["updates"] = script.num_iterations and [*self._turns.lengths]
         optional["updates_per_batch"] = self._turns.per_batch
@@ -580,6 +594,7 @@ class Loops(Feature):
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
+        self._lost.load(position.get("undone", {}))
         self._turns.load(position.get("updates"), position.get("updates_per_batch", []))
         self._received_tail, self._saved = position.get("rewind"), None
 
@@ -587,5 +602,4 @@ class Loops(Feature):
         tail, self._received_tail = self._received_tail, None
         if tail is not None:
             self.small.adopt(tail)
-        self.failed_schedule.note_load()
         self._carry_out(self.script.receive(has_tail_mark=tail is not None))

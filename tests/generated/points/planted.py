@@ -19,7 +19,7 @@ from ftkit.core.rank import Rank
 from ftkit.core.script import Script
 from ftkit.data.cursor import Cursor
 from ftkit.data.feed import Feed
-from ftkit.loop.failed_schedule import FailedSchedule
+from ftkit.loop.driver import Loops
 from ftkit.runtime.quorum import locked_rank
 from ftkit.runtime.step.passes import Passes
 
@@ -63,7 +63,7 @@ def keep_the_end_of_an_undone_epoch() -> None:
 
 def keep_the_rate_of_a_failed_step() -> None:
     """A loop over `ftkit.DataLoader` repeats the samples with the next rate (fixed in e4023d58)."""
-    edit(FailedSchedule, "take_back", "self._mark.restore()", "pass")
+    edit(Loops, "note_scheduler", "self._has_scheduler = True", "pass")
 
 
 BUGS = {
