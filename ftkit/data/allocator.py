@@ -157,6 +157,14 @@ class SampleAllocator:
         return self._known.allocation.trained()
 
     @property
+    def reached(self) -> int:
+        """How many samples this replica knows to be trained on. Only a round completes the data."""
+        in_step = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
+        place, own = self.place, max(0, self.num_drawn - self._num_done - in_step)
+        averaged = place.num_trained + place.num_skipped
+        return averaged + own - (own > 0 and averaged + own == self._known.total)
+
+    @property
     def finished(self) -> bool:
         """Whether all samples have been trained on, and the resulting updates have been averaged.
 

@@ -336,7 +336,7 @@ class DataLoader:
         cursor, loops = self._cursor, loops_of(self._manager)
         if (
             self._may_be_endless
-            and cursor.place.position >= self._stream.length
+            and self._reached >= self._stream.length
             and not passes_of(self._manager).has_loop
         ):
             loops.warn(_ENDLESS)
@@ -444,11 +444,20 @@ class DataLoader:
             self._cursor.skip()
 
     @property
+    def _reached(self) -> int:
+        """The job's position in the data, without the samples that local training has only reserved."""
+        return self._cursor.place.position if isinstance(self._cursor, Cursor) else self._cursor.reached
+
+    @property
     def epoch(self) -> int:
-        """The epoch that the job has reached in the data, counted from 0. Only committed steps advance it."""
+        """The epoch that the job has reached in the data, counted from 0.
+
+        Only committed steps advance it. In local training, this replica's own steps count at once, and its
+        peers' steps with the round that averages them.
+        """
         if not (self._runtime.joined or self._runtime.allocator is not None):
             loops_of(self._manager).warn(_READ_EARLY)
-        return self._cursor.place.position // self._stream.length
+        return self._reached // self._stream.length
 
     @property
     def finished(self) -> bool:

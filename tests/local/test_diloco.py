@@ -404,6 +404,28 @@ def test_each_sample_is_trained_on_once(replicas: Replicas, fragments: int, dela
     assert trained == 202
 
 
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_the_epoch_follows_the_trained_samples_and_not_the_reserved_ones(
+    replicas: Replicas, fragments: int
+) -> None:
+    """A lone replica counts as plain torch does. The last epoch ends only with the round that averages it."""
+
+    def fn(manager: ftkit.Manager, i: int) -> list[tuple[int, int]]:
+        model = nn.Linear(1, 1)
+        inner, epochs = torch.optim.SGD(model.parameters(), lr=0.1), []
+        with ftkit.DiLoCo(manager, model, inner, sync_every=4, num_fragments=fragments):
+            loader = ftkit.DataLoader(manager, torch.ones(5, 1), epochs=3)
+            for batch in loader:
+                before = loader.epoch
+                model(batch).mean().backward()
+                inner.step()
+                epochs.append((before, loader.epoch))
+            assert loader.epoch == 3
+        return epochs
+
+    assert replicas(1, fn) == [[(step // 5, min(step + 1, 14) // 5) for step in range(15)]]
+
+
 @pytest.mark.parametrize("quantize", ["int8", "int4"])
 @pytest.mark.slow
 def test_the_quantization_error_is_sent_later(replicas: Replicas, quantize: str) -> None:
