@@ -50,6 +50,8 @@ _PROVEN: Final = _NONCE + 32
 That data is a random nonce and an HMAC. The rest of the message is the client's `hello`, which says who the
 client is.
 """
+_LONGEST_POLL_S = 86400.0
+"""`poll` overflows beyond 24 days, which a timeout that means "never" exceeds."""
 _SLICE_S: Final = 0.02
 _SEND_S: Final = 10.0
 """The seconds after which a send fails if the peer accepts no data."""
@@ -163,7 +165,7 @@ def _wait(sock: socket.socket, event: int, deadline: float, check: Callable[[], 
     poll.register(sock, event)
     while True:
         left = max(0.0, deadline - time.monotonic())
-        if poll.poll(1000 * (left if check is None else min(left, _SLICE_S))):
+        if poll.poll(1000 * min(left, _LONGEST_POLL_S if check is None else _SLICE_S)):
             return
         if check is not None:
             check()

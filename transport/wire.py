@@ -91,7 +91,7 @@ def wait_writable(sock: socket.socket, timeout_s: float) -> None:
     """Wait until a socket is writable; raise `Stalled` after `timeout_s`."""
     poll = select.poll()
     poll.register(sock, select.POLLOUT)
-    if not poll.poll(timeout_s * 1000):
+    if not poll.poll(min(timeout_s * 1000, 2**31 - 1)):
         raise Stalled
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from accelerate.utils import DistributedDataParallelKwargs, DistributedType, InitProcessGroupKwargs
 
-from ftkit.config.settings import given
+from ftkit.config.settings import given, is_set
 from ftkit.errors import ConfigError
 from ftkit.telemetry.audible import AboutResult
 
@@ -122,11 +122,17 @@ def check_backend(option: str, backend: str | None, device: torch.device) -> Non
 def with_timeout(settings: Mapping[str, Any], timeout: timedelta | None) -> dict[str, Any]:
     """Return the arguments for `Manager`, with the script's process group timeout as their `timeout`.
 
-    A `timeout` entry in `settings` takes precedence. The process group timeout is also ignored if it equals
-    the default of Accelerate or of the Trainer.
+    A `timeout` in `settings` or in the environment takes precedence. The process group timeout is also
+    ignored if it equals the default of Accelerate or of the Trainer.
     """
-    if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S:
+    if timeout is None or timeout.total_seconds() in _DEFAULT_TIMEOUTS_S or is_set("timeout"):
         return dict(settings)
+    if timeout.days and "timeout" not in settings:
+        logger.warning(
+            "the script's process group timeout is %d days, so a replica that hangs stalls the job for that "
+            "long. Give ftkit its own limit with --timeout",
+            timeout.days,
+        )
     return {"timeout": timeout.total_seconds(), **settings}
 
 

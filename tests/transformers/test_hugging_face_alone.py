@@ -84,6 +84,22 @@ def test_the_timeout_of_the_process_group_reaches_the_manager(tmp_path):
     accelerator.end_training()
 
 
+def test_a_timeout_that_means_never_trains_with_a_warning_unless_ftkit_has_its_own(
+    tmp_path, monkeypatch, caplog
+):
+    from ftkit.transformers import FtkitCallback
+
+    def timeout_of_training():
+        trainer = make_trainer(tmp_path, ddp_timeout=180_000_000, max_steps=1)
+        trainer.train()
+        return trainer.pop_callback(FtkitCallback).manager.settings.timeout
+
+    assert timeout_of_training() == 180_000_000
+    monkeypatch.setenv("FTKIT_TIMEOUT", "45")
+    assert timeout_of_training() == 45
+    assert caplog.text.count("a replica that hangs stalls the job") == 1
+
+
 def test_a_finished_run_that_gets_a_further_epoch_keeps_that_epochs_head(tmp_path):
     from transformers import TrainerCallback
 
