@@ -14,10 +14,11 @@ from functools import partial, wraps
 from typing import Any
 
 from transformers import TrainerCallback
+from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import TrainOutput
 
 from ftkit.accelerate.options import check_accelerator, with_timeout
-from ftkit.config import Settings
+from ftkit.config import Settings, is_set
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import is_sharded
@@ -27,7 +28,8 @@ from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
-from ftkit.transformers.run import WRAPPED, Run
+from ftkit.transformers.main_process import MainProcess
+from ftkit.transformers.run import WRAPPED, Run, rank_before_join
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +38,9 @@ _SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", inside.SAVE_CHEC
 
 The section tells ftkit that the process is busy, so that the long pause is not mistaken for a hang.
 """
+
+_early: dict[FtkitCallback, Manager] = {}
+"""The manager that has chosen the writer for a Trainer that has yet to train. There is at most one."""
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
@@ -55,23 +60,27 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         check_private_names("transformers")
         check_private_names("accelerate")
         self.manager: Manager | None = None
-        """The manager of this replica, which is created when `train()` is called."""
+        """The manager of this replica, which is set when `train()` is called."""
         self._settings = settings
         self._run: Run | None = None
         self._num_trainings = 0
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Check the arguments, and wrap the Trainer's methods."""
+        """Accept the call of a subclass. The setup precedes the `on_init_end` of all callbacks."""
+
+    def _set_up(self, args: Any) -> None:
+        """Check the arguments, wrap the Trainer's methods, and learn whether this is the main process."""
         trainer = inside.calling_trainer()
         if any(kind.__module__ == "trl.trainer.grpo_trainer" for kind in type(trainer).__mro__):
             check_private_names("trl")
         check_training_arguments(args)
         check_accelerator(trainer.accelerator)
         train, save_model = trainer.train, trainer.save_model
+        main = MainProcess(trainer)
 
         @wraps(train)
         def train_on_replicas(*args: Any, **kwargs: Any) -> Any:
-            return self._train(trainer, train, *args, **kwargs)
+            return self._train(trainer, main, train, *args, **kwargs)
 
         @wraps(save_model)
         def save_on_writer(*args: Any, **kwargs: Any) -> None:
@@ -84,6 +93,15 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         trainer.is_world_process_zero = lambda: trainer.state.is_world_process_zero
         for name, wrapper in WRAPPED.items():
             setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper, _SECTIONS.get(name)))
+        # Without a job's address, the script may only evaluate, and must not wait for an etcd.
+        if self._settings.get("etcd") or is_set("etcd"):
+            if not _early:
+                _early[self] = self._create_manager(args)
+            main.set_rank(rank_before_join(*_early.values()))
+
+    def _create_manager(self, args: Any) -> Manager:
+        settings = settings_of_training(self._settings, self._num_trainings + 1)
+        return Manager(**with_timeout(settings, timedelta(seconds=args.ddp_timeout)))
 
     def _search(self, search: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Refuse a search, unless this process has neither peers nor a checkpoint to take its values from."""
@@ -111,19 +129,28 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         return call
 
     def _train(
-        self, trainer: Any, train: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+        self,
+        trainer: Any,
+        main: MainProcess,
+        train: Any,
+        resume_from_checkpoint: Any = None,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
+        own = _early.pop(self, None)
+        if _early:  # The script has constructed another Trainer first.
+            _early.popitem()[1].shutdown()
+        self.manager = own or self._create_manager(trainer.args)
         self._num_trainings += 1
-        settings = settings_of_training(self._settings, self._num_trainings)
-        self.manager = Manager(**with_timeout(settings, timedelta(seconds=trainer.args.ddp_timeout)))
         with self.manager as manager:  # the manager suppresses the error if its peers are past this call
-            self._run = Run(manager, trainer)
+            self._run = Run(manager, trainer, main)
             try:
                 return self._run.train(lambda folder: train(folder, *args, **kwargs), resume_from_checkpoint)
             finally:
                 self._run = None
         logger.warning("skipping this call of train(), because the other replicas have completed it")
-        trainer.state.is_world_process_zero = trainer.is_in_train = False
+        main.set_rank(trainer.args.process_index or 1)
+        trainer.is_in_train = False
         return TrainOutput(trainer.state.global_step, 0.0, {})
 
     def _running(self) -> Run:
@@ -165,3 +192,19 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Decide together with the other replicas which one saves the final model."""
         self._running().end_training()
+
+
+def _set_up_first(on_init_end: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the handler's event, because an earlier callback may delete files if it is on the main process."""
+
+    @wraps(on_init_end)
+    def call(handler: Any, args: Any, *others: Any, **kwargs: Any) -> Any:
+        for callback in handler.callbacks:
+            if isinstance(callback, FtkitCallback):
+                callback._set_up(args)
+        return on_init_end(handler, args, *others, **kwargs)
+
+    return call
+
+
+CallbackHandler.on_init_end = _set_up_first(CallbackHandler.on_init_end)

@@ -17,8 +17,7 @@ _SILENT = {name: lambda *_, **__: None for name in vars(TrainerCallback) if name
 class Loggers(ExitStack):
     """Withholds all events from the loggers' callbacks until this replica becomes the writer.
 
-    Until its first step, each replica counts as the Trainer's main process, so that the script's callbacks
-    and the progress bar are ready to take over. A logger would then create one run for each replica.
+    Some loggers set themselves up only once, at their first event, even on another process than the main one.
     """
 
     def __init__(self, trainer: Any) -> None:

@@ -36,6 +36,7 @@ from ftkit.transformers.generation_size import divide_generation_batch
 from ftkit.transformers.limits import Limits
 from ftkit.transformers.loader import EpochLoader
 from ftkit.transformers.loggers import Loggers
+from ftkit.transformers.main_process import MainProcess
 from ftkit.transformers.state import TrainerParts
 
 logger = logging.getLogger(__name__)
@@ -59,7 +60,8 @@ class Run:
     _parts: TrainerParts
     _limits: Limits
 
-    def __init__(self, manager: Manager, trainer: Any) -> None:
+    def __init__(self, manager: Manager, trainer: Any, main: MainProcess) -> None:
+        self._main = main
         self._manager, self._runtime, self._trainer = manager, adapter_interface(manager), trainer
         # Before its first step, a replica cannot know whether its peers are setting up or already training.
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
@@ -99,18 +101,20 @@ class Run:
             folders = checkpoints.newer_than_own(self._manager.settings.checkpoint_dir, args)
         else:
             folders = checkpoints.candidates(resume, args.output_dir)
-        if self._loggers.callbacks and not is_main_process(self._manager, has_rank_zero=False):
+        self._main.set_rank(rank := rank_before_join(self._manager))
+        if rank:
             self._loggers.silence(self._loggers.callbacks)
         no_skipping = patched(args, ignore_data_skip=True)  # the loader continues by itself
         handler = self._trainer.callback_handler
-        epoch_events = patched(
+        events = patched(
             handler,
+            on_train_begin=partial(self._main.begin_training, handler.on_train_begin),
             on_epoch_begin=partial(self._begin_epoch, handler.on_epoch_begin),
             on_epoch_end=partial(self._end_epoch, handler.on_epoch_end),
         )
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
-            with no_skipping, epoch_events, routed(self._trainer, self._processes), self._loggers:
+            with no_skipping, events, routed(self._trainer, self._processes), self._loggers:
                 for folder in first_rank_folders(folders):
                     try:
                         self._position = checkpoints.read_position(folder)
@@ -135,7 +139,7 @@ class Run:
         Before training begins, the result yields only this replica's batches. A later call returns an
         ordinary loader over all the data.
         """
-        with self._processes.alone():
+        with self._processes.alone(), self._main.as_in_accelerate():
             if self._has_begun:
                 return method()
             if not self._has_loader:
@@ -146,7 +150,8 @@ class Run:
     def load_rng_state(self, method: Method, checkpoint: str | None) -> None:
         """Restore the random number generators from a checkpoint. If that fails, only log a warning."""
         try:
-            self.in_group(method, checkpoint)
+            with self._main.as_in_accelerate():
+                self.in_group(method, checkpoint)
         except Exception as error:  # torch.load raises errors of any type
             logger.warning("cannot restore the random state from %s: %s", checkpoint, error)
 
@@ -173,8 +178,6 @@ class Run:
             manager.load_state_dict(position["manager"])
             if position["data"] and self._resumes_data:
                 self._loader.batches.load_state_dict(position["data"])
-        # Each replica counts as the writer until its first step. So each one creates a progress bar,
-        # which it needs if it becomes the writer later.
 
     # -- a step ------------------------------------------------------------------------------------------
 
@@ -215,6 +218,7 @@ class Run:
         self._failure.check(self._manager.start_step())
         self._parts.unfinished = {}  # a step has begun, so it is too late for that evaluation
         self._processes.distribute(True)
+        self._choose_writer()
         self._loader.begin_step()
         self._iterations.begin(self._parts.savepoint().restore)
         return method(*args, **kwargs)
@@ -232,6 +236,7 @@ class Run:
         loss = method(*args, **kwargs)
         while not self._manager.should_commit() and self._iterations.must_repeat:
             loss = self._repeat_step(method)
+        self._choose_writer()  # The script's callbacks may precede ftkit's.
         return loss
 
     def _repeat_step(self, training_step: Method) -> Any:
@@ -448,13 +453,11 @@ class Run:
         return numbers
 
     def _choose_writer(self) -> None:
-        state = self._trainer.state
-        is_writer = not self._runtime.is_left_out() and place_of(self._manager)[0] == 0
-        # Only the writer prints, also when several replicas share a host.
-        state.is_world_process_zero = state.is_local_process_zero = is_writer
+        rank = _other_rank(self._manager) if self._runtime.is_left_out() else place_of(self._manager)[0]
         self._processes.refresh()
+        self._main.set_rank(rank)
         if self._runtime.counts:
-            self._loggers.follow(is_writer=is_writer)
+            self._loggers.follow(is_writer=rank == 0)
 
 
 WRAPPED: dict[str, Method] = {
@@ -474,6 +477,15 @@ WRAPPED: dict[str, Method] = {
 
 The wrapper receives the Trainer's original method as an argument.
 """
+
+
+def rank_before_join(manager: Manager) -> int:
+    """Return 0 on the writer of a job that starts. A replica that starts into a running job is never it."""
+    return 0 if is_main_process(manager, has_rank_zero=False) else _other_rank(manager)
+
+
+def _other_rank(manager: Manager) -> int:
+    return place_of(manager)[0] or manager.settings.group_world_size
 
 
 def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:
