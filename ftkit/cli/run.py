@@ -52,7 +52,7 @@ from ftkit.config import (
 )
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
-from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, run_of
+from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, run_of
 from ftkit.config.settings import given
 from ftkit.config.torchft import with_torchft
 from ftkit.config.values import (
@@ -225,11 +225,14 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         if settings.embedded and node == 0:  # Only the keeper needs etcd, and it runs on this node.
             url = stack.enter_context(embedded_etcd(context.folder, say))
             environ = with_etcd(environ, url)
+            if is_set("etcd") and given("etcd", {}) != EMBEDDED and not args.etcd:
+                say("--standalone ignores the etcd that a variable names; remove the flag to use it")
             say(f"this job has an etcd of its own; check its status with: {status_command(settings, url)}")
         elif (node == 0 or has_spares) and not settings.alone:
             context.pipe.probe_etcd(settings)
             if args.standalone:
-                say("--standalone starts no etcd, because one is set")
+                why = "a flag names one" if _has_no_peers(args) else "this replica is named or expects peers"
+                say(f"--standalone starts no etcd, because {why}")
             elif not _sets_etcd(args) and is_free(DEFAULT_PORT):
                 say("no etcd is set; pass --etcd, or --standalone if this command is the whole job")
             elif not _sets_etcd(args):
@@ -239,7 +242,7 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
         if not (_is_named(args) or _expects_peers(args)):
-            shared[DERIVED_NAME] = "1"
+            shared[DERIVED_NAME] = STANDALONE if args.standalone else "1"
         if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
@@ -261,7 +264,15 @@ def _is_given(args: argparse.Namespace, name: str) -> bool:
 
 
 def _sets_etcd(args: argparse.Namespace) -> bool:
-    return any(_is_given(args, name) for name in CONNECTION if name != "job")
+    """Return whether an etcd is set for this command. A variable may come from the user's profile."""
+    names = [name for name in CONNECTION if name != "job"]
+    if _has_no_peers(args) and not any(getattr(args, name) is not None for name in names):
+        return False
+    return any(_is_given(args, name) for name in names)
+
+
+def _has_no_peers(args: argparse.Namespace) -> bool:
+    return args.standalone and not (_is_named(args) or _expects_peers(args))
 
 
 def _is_named(args: argparse.Namespace) -> bool:
@@ -346,7 +357,7 @@ def _settings(args: argparse.Namespace, place: Placement, has_spares: bool) -> S
         "master_addr": place.first_host,
         "expected_replicas": place.num_groups * (per_node or 1) if place.num_groups else per_node,
     }
-    unset = [name for name in found if not _is_given(args, name)]
+    unset = [name for name in found if not _is_given(args, name) or (name == "etcd" and may_embed)]
     # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, **{n: found[n] for n in unset})
     if settings.embedded and not (may_embed or args.standalone):

@@ -56,7 +56,7 @@ def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     add(
         "--standalone",
         action="store_true",
-        help="run on this host alone, with an embedded etcd unless one is set",
+        help="run a job without peers on this host, with an embedded etcd unless --etcd is passed",
     )
     add(
         "--rdzv-backend", metavar="NAME", help="static, or c10d, with which the first node numbers the others"

@@ -7,6 +7,7 @@ caller passes the environment.
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Mapping
 
@@ -18,6 +19,8 @@ RUN_TIME = "FTKIT_RUN_TIME"
 """The variable in which `ftkit run` does the same. It counts only for a job with `checkpoint_dir`."""
 DERIVED_NAME = "FTKIT_DERIVED_NAME"
 """The variable with which `ftkit run` says that the user has named no replica, and has asked for no peers."""
+STANDALONE = "standalone"
+"""The value of that variable if the command also has `--standalone`, so that it must have no peers."""
 
 
 def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
@@ -42,6 +45,13 @@ def resumable(run: Run, environ: Mapping[str, str]) -> Run:
     would then repeat all training. With them, it trains only if the user has raised the script's limit.
     """
     return run if run.is_told else Run(launched=_number(environ.get(RUN_TIME, "")), training=run.training)
+
+
+def is_placed(environ: Mapping[str, str], replica_id: str) -> bool:
+    """Return whether a scheduler has requeued this process, or has given it the number in its name."""
+    is_numbered = "SLURM_ARRAY_TASK_ID" in environ or "JOB_COMPLETION_INDEX" in environ
+    is_requeued = _number(environ.get("SLURM_RESTART_COUNT", "")) > 0
+    return is_requeued or (is_numbered and re.fullmatch(r"trainer-\d+", replica_id) is not None)
 
 
 def _slurm(environ: Mapping[str, str]) -> str:
