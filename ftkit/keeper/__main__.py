@@ -33,8 +33,8 @@ logger = logging.getLogger(__name__)
 def main() -> int:
     """Run a keeper and return its exit code."""
     # Ctrl-C and `kill` are meant for the trainers. The keeper must outlive them to report their exit to etcd.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
+        signal.signal(signal.Signals[name], signal.SIG_IGN)
     contact = FirstContact()
     if not select.select([sys.stdin], [], [], 0)[0]:  # This keeper was started ahead of time.
         contact.start()

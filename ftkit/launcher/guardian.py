@@ -101,8 +101,8 @@ def die_with_parent() -> Callable[[], None]:
 
 def main() -> None:
     """Wait for the launcher to exit, give its child processes time to exit too, and kill the rest."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # These signals are meant for the launcher.
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
+        signal.signal(signal.Signals[name], signal.SIG_IGN)  # These signals are meant for the launcher.
     folder = sys.argv[1]
     if not sys.stdin.read():  # The launcher was killed, so its ranks are still running.
         for pid in set(processes("environ", folder)) - set(processes("cmdline", "ftkit.keeper")):

@@ -19,7 +19,9 @@ NO_RESTART = {
     SICK_EXIT: "a broken device, as after an exclusion for bad gradients; test that device",
 }
 """The exit codes after which a group is not restarted on the same hosts, with their meanings."""
-STOP_CODES = (128 + signal.SIGTERM, 128 + signal.SIGHUP)
+STOP_CODES = tuple(
+    128 + signal.Signals[name] for name in ("SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+)
 """The exit codes of a rank that a request to stop has ended, for example during its imports."""
 
 

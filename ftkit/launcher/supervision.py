@@ -157,7 +157,9 @@ class Launcher:
     # -- what has happened -------------------------------------------------------------------------
 
     def _hear_signals(self) -> None:
-        may_be_slurm = not self._num_handled and self._signals == [signal.SIGTERM]
+        may_be_slurm = (
+            not self._num_handled and len(self._signals) == 1 and signal.SIGINT not in self._signals
+        )
         if not (may_be_slurm and self._slurm.is_asking(time.monotonic())):
             while self._num_handled < len(self._signals):
                 self._stop(self._signals[self._num_handled])

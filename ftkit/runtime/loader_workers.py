@@ -21,11 +21,25 @@ from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
 from typing import Any
 
+from ftkit.config import child_environment, launch_pipe
 from ftkit.runtime.process_changes import Patch, replace_handler
 
 SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 """The signals of a shutdown. systemd adds SIGHUP for the processes of a login shell."""
 _WORKER_MODULES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
+
+
+def stop_signals() -> list[signal.Signals]:
+    """Return the signals that ask this process to leave, unless the script handles them.
+
+    A scheduler signals every process of a task, so a rank must survive whatever stops its launcher.
+    """
+    found = [*SHUTDOWN_SIGNALS]
+    if launch_pipe()[0]:
+        found += [signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2]
+        # Elsewhere, SIGINT reaches a rank only from code that expects KeyboardInterrupt.
+        found += [signal.SIGINT] if "SLURM_JOB_ID" in child_environment() else []
+    return found
 
 
 def shield_workers(opened: ExitStack | None = None) -> None:
@@ -45,7 +59,7 @@ def _shielded(start: Callable[[Any], None]) -> Callable[[Any], None]:
         if method in ("spawn", "forkserver"):
             resource_tracker.ensure_running()  # Starting the tracker would unblock SIGTERM.
         # The mask protects a worker during its imports, and a new fork server for its whole life.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
         try:
             if is_worker:
                 process._target = partial(_run_worker, process._target)
@@ -77,10 +91,10 @@ def _run_worker(loop: Callable[..., object], *args: object, **kwargs: object) ->
     inside = vars(signal_handling)
     inside["_set_worker_signal_handlers"]()
     inside["_set_worker_signal_handlers"] = lambda: None
-    for number in SHUTDOWN_SIGNALS:
+    for number in stop_signals():
         replace_handler(number, _outlive)
         signal.siginterrupt(number, False)  # A library's read must not fail with EINTR.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, stop_signals())
     loop(*args, **kwargs)
 
 

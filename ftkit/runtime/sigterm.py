@@ -1,4 +1,4 @@
-"""Turn SIGTERM and SIGHUP, such as the preemption notice of a spot instance, into a graceful exit."""
+"""Turn a signal to stop, such as the preemption notice of a spot instance, into a graceful exit."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from contextlib import ExitStack
 from types import FrameType
 
 from ftkit.config.settings import launch_pipe
-from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS, shield_workers
+from ftkit.keeper.processes import handles_signal
+from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS, shield_workers, stop_signals
 from ftkit.runtime.process_changes import is_main_thread, replace_handler, restore_handler
 
 
@@ -25,6 +26,14 @@ def is_second_request(asked_at: float) -> bool:
     return time.monotonic() > asked_at + 1.0 and not launch_pipe()[0]
 
 
+def _is_unhandled(number: signal.Signals) -> bool:
+    handler = signal.getsignal(number)
+    if number is signal.SIGINT:
+        return handler is signal.default_int_handler
+    # Python does not know of the handler that `faulthandler.register` installs to print the stacks.
+    return handler is signal.SIG_DFL and (number in SHUTDOWN_SIGNALS or not handles_signal(number))
+
+
 def install_sigterm(notify: Callable[[str], None], opened: ExitStack) -> None:
     """Install handlers that call `notify` with the signal's name. Closing `opened` removes them.
 
@@ -33,7 +42,7 @@ def install_sigterm(notify: Callable[[str], None], opened: ExitStack) -> None:
     if not is_main_thread():
         return
     shield_workers(opened)
-    numbers = [number for number in SHUTDOWN_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
+    numbers = [number for number in stop_signals() if _is_unhandled(number)]
     asked_at: dict[int, float] = {}
     pid: int | None = os.getpid()
 
