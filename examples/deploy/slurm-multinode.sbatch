@@ -9,6 +9,8 @@ export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the new
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
 # On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
 
+trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
+
 # Some versions of srun do not inherit --cpus-per-task.
 # `ftkit run` stops all nodes of a group itself, with one exit code. --wait covers a node that never started.
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=60 \
@@ -18,6 +20,9 @@ code=$?
 # Codes 0, 2 and 76 (a bad device) are final. A task that has left (75) always returns; one that crashed, up to a limit.
 if ((code == 75 || (code != 0 && code != 2 && code != 76 && ${SLURM_RESTART_COUNT:-0} < 100))); then
     # Do not use SLURM_JOB_ID: in the last task it is the id of the array, and would requeue all tasks.
-    scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}"
+    for _ in 1 2 3; do
+        scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}" && break
+        until sinfo >/dev/null; do sleep 10; done  # The controller may be down.
+    done
 fi
 exit $code

@@ -12,6 +12,8 @@ export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
 export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
 # On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
 
+trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
+
 # A cancelled or preempted job cannot clean up, so remove the snapshots of your jobs that have ended.
 # A private /dev/shm for each job (Slurm's job_container/tmpfs) is better, because it frees them at once.
 if queued=$(squeue --me --all --noheader --format=%A); then
@@ -34,6 +36,9 @@ if ((code == 76)) && grep -q '^srun: .* exit code 2$' /dev/stderr; then
     code=2  # The failure has followed the group to another host, so a new allocation would not help.
 fi
 if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
-    scontrol requeue "$SLURM_JOB_ID"
+    for _ in 1 2 3; do
+        scontrol requeue "$SLURM_JOB_ID" && break
+        until sinfo >/dev/null; do sleep 10; done  # The controller may be down.
+    done
 fi
 exit $code

@@ -8,6 +8,8 @@ export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
 export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
 
+trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
+
 # Some versions of srun do not inherit --cpus-per-task.
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" ftkit run --nproc-per-node "$SLURM_GPUS_ON_NODE" -- "$@"
 code=$?
@@ -15,6 +17,9 @@ code=$?
 # Codes 0, 2 and 76 (a bad device) are final. A task that has left (75) always returns; one that crashed, up to a limit.
 if ((code == 75 || (code != 0 && code != 2 && code != 76 && ${SLURM_RESTART_COUNT:-0} < 100))); then
     # Do not use SLURM_JOB_ID: in the last task it is the id of the array, and would requeue all tasks.
-    scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}"
+    for _ in 1 2 3; do
+        scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}" && break
+        until sinfo >/dev/null; do sleep 10; done  # The controller may be down.
+    done
 fi
 exit $code
