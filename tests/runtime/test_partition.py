@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -170,4 +171,34 @@ def test_a_vote_that_reached_only_one_member_is_not_trusted_when_it_returns(
         assert healed[0]["epoch"] > ahead["epoch"]
         assert not [e for e in b.events("healed") if e["at"] > since]
         c.check_versions()
+        c.end()
+
+
+@pytest.mark.slow
+def test_a_quorum_goes_on_while_only_new_connections_fail(
+    cluster: MakeCluster, machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A full connection table drops them. No new quorum could form, so ending this one would stop the job."""
+    names, deliver = ["trainer-0", "trainer-1"], machines._deliver
+    addresses = {socket.inet_aton(machines.address(name)) for name in names}
+    dropped = []
+
+    def drop_new_connections(packet: bytes, fds: dict[bytes, int]) -> None:
+        is_syn = packet[9] == socket.IPPROTO_TCP and packet[33] & 2
+        if is_syn and {packet[12:16], packet[16:20]} == addresses:
+            dropped.append(packet)
+        else:
+            deliver(packet, fds)
+
+    with etcd_on(machines, "etcd", tmp_path) as url:
+        c = cluster(url, expected_replicas=2, lease_ttl=5)
+        c.wrap = machines.command
+        waiting = c.start(names[0], "--period-ms", 20, bind=machines.address(names[0]))
+        slow = ("--period-ms", 20, "--hold-gil-at", 100, "--hold-gil-s", 10)
+        busy = c.start(names[1], *slow, bind=machines.address(names[1]))
+        c.wait_together([waiting, busy])
+        monkeypatch.setattr(machines, "_deliver", drop_new_connections)
+        c.wait(lambda: len(waiting.commits()) > 110 or waiting.events("abort"), "the slow step", [waiting])
+        assert dropped, "the waiting replica has probed its peer"
+        assert not waiting.events("abort")
         c.end()

@@ -4,8 +4,9 @@ No lease expires in that case, so the members would wait for their collective's 
 waited for a while therefore probes the hosts of the members that follow it in the quorum. A host's kernel
 answers even if its trainer is busy or suspended.
 
-A silent host only ends the quorum, which is always safe. The members then test their connections again, and
-their tickets name the peers that still do not answer (invariant I6).
+A host is silent if it answers neither a new connection nor the open ones. That only ends the quorum, which
+is always safe. The members then test their connections again, and their tickets name the peers that still do
+not answer (invariant I6).
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ import time
 from dataclasses import dataclass
 
 from ftkit.core.model import Quorum
+from ftkit.core.rank import Phase
+from ftkit.groups.open_connections import still_work
 from ftkit.groups.reach import falls_silent
 from ftkit.groups.store import host_of
 from ftkit.runtime.step.training_step import TrainingStep
@@ -107,5 +110,7 @@ class Partitions:
             start_daemon("ftkit-probe", self._run, address, self._probes[address])
 
     def _run(self, address: str, probe: _Probe) -> None:
-        probe.is_silent = falls_silent(address, self._limit_s)
+        is_silent = falls_silent(address, self._limit_s)
+        # Members that are still meeting depend on new connections.
+        probe.is_silent = is_silent and (self._step.rank.phase is Phase.MEETING or not still_work(address))
         logger.debug("probed %s: %s", host_of(address), "silent" if probe.is_silent else "it answers")
