@@ -13,6 +13,7 @@ import logging
 import mmap
 import os
 import struct
+import weakref
 
 import msgspec
 
@@ -142,6 +143,8 @@ class _Slots:
             raise KeeperError(
                 f"the shared memory for progress reports ({path}) cannot be opened: {error.strerror}"
             ) from None
+        self._close_descriptor = weakref.finalize(self, os.close, self._descriptor)
+        """A writer is only dropped, because another thread may still be writing."""
         self.memory = mmap.mmap(self._descriptor, 0)
 
     def mutex(self, rank: int) -> RobustMutex:
@@ -154,7 +157,7 @@ class _Slots:
     def close(self) -> None:
         """Unmap the shared memory and close its file descriptor."""
         self.memory.close()
-        os.close(self._descriptor)
+        self._close_descriptor()
 
 
 class ProgressWriter(_Slots):
@@ -169,7 +172,7 @@ class ProgressWriter(_Slots):
         if self._at + _SLOT > len(self.memory):
             raise KeeperError(f"the shared memory for progress reports ({path}) has no slot for rank {rank}")
         try:
-            self.mutex(rank).hold()
+            RobustMutex.hold(self._descriptor, self._at + _MUTEX_AT)
         except (OSError, AttributeError) as error:
             logger.info(
                 "if this process dies, ftkit will notice it later than usual, because the shared mutex that "

@@ -20,11 +20,8 @@ SIZE = 64
 """The bytes reserved for a mutex. The C library's mutexes take 40 or 48 bytes."""
 _SHARED = _ROBUST = 1
 _C = ctypes.CDLL(None)
-_KEPT: list[mmap.mmap] = []
-"""The shared memory regions in which this process holds a mutex.
-
-The list keeps the regions mapped. The kernel needs them to release the mutex when the holding thread exits.
-"""
+_C.mmap.restype = ctypes.c_ssize_t
+_C.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
 
 
 class _Time(ctypes.Structure):
@@ -37,7 +34,7 @@ class RobustMutex:
     Each method raises OSError or AttributeError if the C library does not support robust mutexes.
     """
 
-    def __init__(self, memory: mmap.mmap, at: int) -> None:
+    def __init__(self, memory: mmap.mmap | ctypes.Array[ctypes.c_char], at: int) -> None:
         self._memory = memory
         self._here = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(memory, at)))
 
@@ -49,10 +46,17 @@ class RobustMutex:
         _check(_C.pthread_mutexattr_setrobust(attributes, _ROBUST))
         _check(_C.pthread_mutex_init(self._here, attributes))
 
-    def hold(self) -> None:
-        """Lock the mutex until this process exits, and keep its shared memory mapped for as long."""
-        self._lock(1.0)
-        _KEPT.append(self._memory)
+    @classmethod
+    def hold(cls, descriptor: int, at: int) -> None:
+        """Lock the mutex at offset `at` of a shared memory file until this process exits.
+
+        The kernel needs the memory to release the mutex, so it stays mapped. Python's `mmap` would also keep
+        a descriptor open, and a process may create thousands of managers.
+        """
+        size = at + SIZE
+        address = _C.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, descriptor, 0)
+        _check(errno.ENOMEM if address == -1 else 0)
+        cls((ctypes.c_char * size).from_address(address), at)._lock(1.0)
 
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the holder to exit, and return True if it did.
