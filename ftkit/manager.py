@@ -839,7 +839,15 @@ def _follow_loops(engine: Engine) -> Loops:
     lone_exit = LoneExit(engine.state, engine.copy_ahead, engine.confirm_end)
     engine.opened.callback(lone_exit.close)
     parts = engine.script, engine.driver, engine.step, engine.state, engine.writer
-    loops = Loops(*parts, engine.loaders.has_loader, engine.watch, engine.save_final_checkpoint, lone_exit)
+    loops = Loops(
+        *parts,
+        engine.loaders.has_loader,
+        engine.watch,
+        engine.save_final_checkpoint,
+        lone_exit,
+        engine.random_streams,
+        engine.survivors,
+    )
     engine.step.quorums.features.add(loops, after=engine.meter)
     return loops
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from ftkit.algorithms.gradients import Bucket
+from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature
 
 
@@ -23,9 +24,9 @@ class BucketCache(Feature):
         """Whether the parameters may have been moved or converted since the buckets were planned."""
         self._has_trained = False
 
-    def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
+    def during(self, phase: Phase, *, in_step: bool) -> AbstractContextManager[None]:
         """Build the buckets of a replica that has not trained yet. A rehearsal has freed their memory."""
-        if not (in_step or self._has_trained):
+        if phase is Phase.OUT and not (in_step or self._has_trained):
             for bucket in self.get(shardings_differ=False):
                 bucket.reserve()
             self._is_doubtful = True  # A script may join, and then call `model.to`.

@@ -280,9 +280,10 @@ class Buffers(Feature):
         self._is_updating = False
         self.adopt(only_statistics=True)
 
-    def on_validation_batch(self) -> None:
+    def on_validation(self, *, is_batch: bool) -> None:
         """Adopt the received buffers, because a framework's validation may bypass `forward`."""
-        self.adopt()
+        if is_batch:
+            self.adopt()
 
     def before_exit(self, *, ended: bool) -> None:
         """Leave all replicas with the same model."""

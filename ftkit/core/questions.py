@@ -1,7 +1,7 @@
 """Track the collectives that a script runs between two steps, such as an average of its metrics.
 
 Such a collective is a *question*. The replicas number their questions, so that they can tell after a failure
-whether all of them are at the same one. `TrainingStep` sends the questions, and reports the events here.
+whether all of them are at the same one. `Survivors` sends the questions, and reports the events here.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_ra
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, loops_of, state_of
-from ftkit.runtime.feature import Numbers
+from ftkit.runtime.feature import Numbers, Poll
 from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
@@ -481,12 +481,12 @@ class Cursor(Feed):
             self.lost = True
             self._runtime.break_off_backward()
 
-    def opening_ballot(self) -> Sequence[int]:
+    def opening_ballot(self) -> Poll:
         """Return how this replica reads the data, in the first step of each quorum."""
         own = self._own, least_of(self._at_once), self._habit, _ANY - self._together
-        return [*own, *super().opening_ballot()]
+        return Poll([*own, *super().opening_ballot().numbers], self._read_opening)
 
-    def read_opening(self, reduced: Sequence[int]) -> None:
+    def _read_opening(self, reduced: Sequence[int]) -> None:
         """Agree on the number of samples per step, and on how the script accumulates gradients.
 
         Each replica also tells the others which samples it has skipped, so that nobody draws those samples
@@ -504,7 +504,7 @@ class Cursor(Feed):
                 self._habit = habit  # this member may have had a gradient when it skipped a batch
         if known:
             self._together = _ANY - known
-        super().read_opening(rest)
+        super()._read_opening(rest)
 
     def _warn_of_equal_samples(self) -> None:
         shards = max((replica.num_shards for replica in self._passes.replicas), default=1)

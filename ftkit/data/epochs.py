@@ -33,8 +33,8 @@ from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_
 from ftkit.data.streaming_libraries import library_of, undivide
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
-from ftkit.manager import Manager, loader_interface, state_of
-from ftkit.runtime.feature import Feature
+from ftkit.manager import Manager, loader_interface, loops_of, state_of
+from ftkit.runtime.feature import Feature, Poll
 from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
@@ -211,11 +211,11 @@ class Epochs(Feature):
     def _planned_size(self) -> int:
         return self._manager.planned_replicas() * self._dealer.num_ranks
 
-    def opening_ballot(self) -> Sequence[int]:
+    def opening_ballot(self) -> Poll:
         """Return the world size for the samplers, and the number of the script's loop."""
-        return self._world_size(), self._ledger.place.loop
+        return Poll((self._world_size(), self._ledger.place.loop), self._read_opening)
 
-    def read_opening(self, reduced: Sequence[int]) -> None:
+    def _read_opening(self, reduced: Sequence[int]) -> None:
         """Adopt the highest values of the quorum's members."""
         self._agreed_world_size, self._agreed_loop = reduced
 
@@ -339,7 +339,7 @@ class Epochs(Feature):
         if self._received is not None and self._received[0] is not self.source:
             self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None
-        replaying = nullcontext if self.source.is_shared else state_of(self._manager).replaying
+        replaying = nullcontext if self.source.is_shared else loops_of(self._manager).replaying
         with replaying(), self._counters.aside():
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
                 self.source.skip_epoch(has_state=bool(self._positions.found))

@@ -9,12 +9,13 @@ from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Numbers, Poll
+from ftkit.runtime.features.gradient_check import DrawnBatches
 
 logger = logging.getLogger(__name__)
 
 
-class Feed(Feature):
+class Feed(Feature, DrawnBatches):
     """Keeps the ledgers of one loader equal on all replicas.
 
     Args:
@@ -62,11 +63,11 @@ class Feed(Feature):
                 "skipping %d of the %s of %s", number, self._unit, self.describe_batches_of(replicas)
             )
 
-    def opening_ballot(self) -> Sequence[int]:
+    def opening_ballot(self) -> Poll:
         """Return whether this replica skips positions. A new quorum follows every failed step."""
-        return [bool(self.ledger.proposed)]
+        return Poll([bool(self.ledger.proposed)], self._read_opening)
 
-    def read_opening(self, reduced: Sequence[int]) -> None:
+    def _read_opening(self, reduced: Sequence[int]) -> None:
         """Tell the peers which positions this replica skips, if any replica skips some."""
         self.ledger.agree(self._all_proposals() if reduced[0] else ())
 

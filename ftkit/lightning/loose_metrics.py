@@ -87,7 +87,7 @@ def connect_metrics(prepared: Prepared) -> None:
     """
     if importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
-        loops_of(prepared.manager).on_iteration = job.begin_iteration
+        loops_of(prepared.manager).on_iteration.append(job.begin_iteration)
         _Job.latest = weakref.ref(job)
         _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
         undo_at_shutdown(prepared.manager, partial(_disconnect, _Job.latest))

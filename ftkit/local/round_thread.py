@@ -43,13 +43,12 @@ class RoundThread:
         self._peers = peers
         self._round = round_
         self._num_fragments = num_fragments
-        peers.apply_round = self.settle
         agree = (lambda step: peers.in_group([step])[0]) if peers.num_ranks > 1 else None
         self.handover: Handover[Place] = Handover(agree, peers.wake)
         self._thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
         self._closed = False
         self.inner = InnerState(peers, script, self.handover, round_.joined)
-        self._lending = Lending(peers, self._ask, self.inner.note_heal)
+        self._lending = Lending(peers, self._ask, self.settle, self.inner.note_heal)
         # Only the round thread accesses these fields.
         self._stage = State.RESTING
         """How far the current synchronization has progressed: RESTING, GATHERING or REDUCING.

@@ -25,7 +25,9 @@ from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
 from ftkit.telemetry.audible import AboutResult
@@ -99,6 +101,8 @@ class Loops(Feature):
         watch: LoopWatch,
         save_final: Callable[[], None],
         lone_exit: LoneExit,
+        streams: RandomStreams,
+        survivors: Survivors,
     ) -> None:
         self.script = script
         self._driver = driver
@@ -110,17 +114,20 @@ class Loops(Feature):
         self._watch = watch
         self._save_final = save_final
         self._lone_exit = lone_exit
+        self._streams = streams
+        self.replaying = streams.replaying
+        self.begin_head = streams.begin_head  # A Trainer's adapter calls this itself.
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
         self._lost = LostCalls(self.small)
         self.defer_heals = step.questions.defer_heals
-        self.release_heals = step.release_heals
+        self.release_heals = survivors.release_heals
         self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
         self.iterations = Iterations(step, self.pace, self.warn)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
-        self.on_iteration: Callable[[], Callable[[], None]] = lambda: lambda: None
-        """It runs when an iteration begins, and returns the function that undoes an adapter's part of it."""
+        self.on_iteration: list[Callable[[], Callable[[], None]]] = []
+        """Each runs when an iteration begins, and returns what undoes an adapter's part of it."""
         self._mark = self._tail_mark = Savepoint()
         self._repeats = ExitStack()
         """Closing it ends an uncounted step, and undoes the effects of repeated code on the whole state."""
@@ -133,10 +140,8 @@ class Loops(Feature):
         self._last_tail_numbers: dict[str, Any] = {}
         """The numbers in the dicts before the last tail that the job has run to its end."""
         self._has_steps = self._read_before_join = self._saved_after_break = False
-        self._is_exiting = self._has_scheduler = self._has_plain_loop = False
+        self._has_scheduler = self._has_plain_loop = False
         self._warned: set[str] = set()
-        watch.is_own = lambda: not (watch.is_managed or step.passes.has_framework)
-        step.is_tail_repeated = self._is_tail_repeated
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         state.before_save.insert(0, self._take_back_batch)
         state.after_load.append(self._protect_received)
@@ -213,7 +218,7 @@ class Loops(Feature):
                 if script.has_tail_mark:
                     logger.warning(_REPEATS_END, script.epoch)
                 self._writer.choose()
-                self.epoch_loaders.begin_epoch(self._state.drawn_by_heads)
+                self.epoch_loaders.begin_epoch(self._streams.drawn_by_heads)
                 before = script.num_commits
                 with ExitStack() as body:
                     if script.stage > Stage.HEAD:  # The head may go on after it has looked at a batch.
@@ -239,11 +244,6 @@ class Loops(Feature):
         """Record that a Trainer's peers have sent their final state, and run no further collective."""
         self._step.questions.skip()
         self._writer.choose()
-
-    def begin_head(self, *, is_repeated: bool) -> None:
-        """Tell the features that the head of an epoch follows. A Trainer's adapter calls this itself."""
-        for feature in self._step.quorums.features.using(Feature.on_head):
-            feature.on_head(is_repeated=is_repeated)
 
     def steps(self, number: int) -> Iterator[int]:
         """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""
@@ -426,11 +426,11 @@ class Loops(Feature):
         settings = self._step.quorums.settings
         may_repeat = settings.checkpoint_dir or not settings.alone
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
-            self._state.rewind.mark(self._is_tail_repeated)
+            self._streams.begin_tail()
+            self._state.rewind.mark(
+                lambda: self._watch.is_tail_repeated(has_finished=self._driver.has_finished)
+            )
             self._step.questions.begin_tail()
-
-    def _is_tail_repeated(self) -> bool:
-        return self.script.has_tail_mark and "stage" in self._position()
 
     def break_out(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
@@ -458,7 +458,7 @@ class Loops(Feature):
         self._before_waiting = None if is_batch_over else self._before_waiting
 
     def _begin_iteration(self) -> None:
-        self.iterations.begin(self.on_iteration())
+        self.iterations.begin(*[begin() for begin in self.on_iteration])
         self.iterations.protect(self._savepoint, is_batch=self.script.is_in_epoch)
 
     def _savepoint(self) -> Savepoint:
@@ -544,21 +544,11 @@ class Loops(Feature):
 
     def before_exit(self, *, ended: bool) -> None:
         """Let the last checkpoint hold the start of an iteration that this replica cannot complete."""
-        self._is_exiting = True
+        self._watch.note_exit()
         if not ended:
             self._step.rank.loop.cut_short()
 
     # -- the replicated state --------------------------------------------------------------------------
-
-    def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
-        """Return the job's position. A framework's script skips the tail after its own checkpoint.
-
-        It also skips a tail in which it has exited, unless a notice has interrupted a validation there.
-        `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
-        """
-        is_owed = not self._is_exiting or self._state.rewind.is_interrupted or not self.script.has_tail_mark
-        repeats = (is_replicated and is_owed) or not self._step.passes.has_framework
-        return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
 
     def position_for_framework(self) -> dict[str, Any]:
         """Return what `move_to` needs from a framework's own checkpoint, after which the head counts."""
@@ -571,7 +561,9 @@ class Loops(Feature):
     def save_entries(self) -> Mapping[str, object]:
         """Return the position in the loops, with what a receiver needs to continue within the epoch."""
         script = self.script
-        found = self._position(is_replicated=self._state.in_callback)
+        found = self._watch.position(
+            has_finished=self._driver.has_finished, is_replicated=self._state.in_callback
+        )
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers, "undone": self._lost.undone}
         optional["renews_loaders"] = self.epoch_loaders.were_used
         optional["updates"] = script.num_iterations and [*self._turns.lengths]

@@ -24,7 +24,7 @@ from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
 from ftkit.loop.pace import Pace
 from ftkit.loop.savepoint import Savepoint
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Feature, Poll
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.state.objects import PlainDict, load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, parameters_of
@@ -71,7 +71,7 @@ class Iterations(Feature):
         self._parts: list[Callable[[], Iterable[Any]]] = []
         self._start = Savepoint()
         self._small: Callable[[], Savepoint] = Savepoint
-        self._undo: Callable[[], None] = lambda: None
+        self._undo: tuple[Callable[[], None], ...] = ()
         self._enlisted: dict[Callable[[bool], None], None] = {}
         self._writes = WriteHistory()
         self._was_healed = self._has_received_start = False
@@ -88,7 +88,7 @@ class Iterations(Feature):
         """Whether `end` would undo the running iteration."""
         return self._machine.must_repeat
 
-    def begin(self, undo: Callable[[], None]) -> None:
+    def begin(self, *undo: Callable[[], None]) -> None:
         """Begin an iteration within its first step. `undo` resets an adapter's state, and may run twice."""
         self.keep()
         self._undo = undo
@@ -146,7 +146,8 @@ class Iterations(Feature):
             if self._machine.progress is Progress.SPOILED:
                 self._start.restore()
                 self._release(is_kept=False)
-            self._undo()
+            for undo in self._undo:
+                undo()
 
     def end(self) -> None:
         """End the iteration, and undo it unless all of its updates were committed."""
@@ -210,11 +211,11 @@ class Iterations(Feature):
             self._save()
             self._machine.fail()
 
-    def opening_ballot(self) -> Sequence[int]:
+    def opening_ballot(self) -> Poll:
         """Return whether a heal has left this replica without a savepoint, if the script has savepoints."""
-        return [self._was_healed] if self._parts else ()
+        return Poll([self._was_healed] if self._parts else (), self._read_opening)
 
-    def read_opening(self, reduced: Sequence[int]) -> None:
+    def _read_opening(self, reduced: Sequence[int]) -> None:
         """Discard the savepoint on all replicas if a heal has left one of them without it."""
         if any(reduced):
             if self._machine.is_repeated:

@@ -72,8 +72,8 @@ def undone(state: StateRegistry) -> Iterator[None]:
         if (moments := state.objects.moments) is not None:
             save = state.objects.without(moments)(save)
             load = state.objects.without(moments)(load)
-            moments.on_reveal = lambda: stack.enter_context(_undone(lambda: moments.tensors, None))
-            stack.callback(setattr, moments, "on_reveal", lambda: None)
+            protect = partial(stack.enter_context, _undone(lambda: moments.tensors, None))
+            stack.enter_context(moments.when_revealed(protect))
         stack.enter_context(_undone(save, load))
         yield
 

@@ -28,7 +28,7 @@ from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
 from ftkit.groups.store import RendezvousStore, join_address
 from ftkit.keeper.client import KeeperAddress, KeeperClient
-from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, SetupStatus, Welcome
+from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, SetupStatus, ToRank, Welcome
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.status_pipe import StatusWriter, Trainer
 from ftkit.runtime.alone import LoneKeeper
@@ -83,8 +83,9 @@ class Bootstrap:
         *,
         transport_address: str,
         user_data: dict[str, str],
+        hear: Callable[[ToRank], None],
     ) -> None:
-        """Create the client for the keeper, without starting that process."""
+        """Create the client for the keeper, without starting that process. `hear` receives its messages."""
         self._settings = settings
         self._mailbox = mailbox
         self._state = state
@@ -120,7 +121,7 @@ class Bootstrap:
             rank=settings.group_rank,
             incarnation=incarnation,
             hello=self._hello,
-            on_message=mailbox.deliver,
+            on_message=hear,
             on_lost=mailbox.fail,
         )
         self._address: KeeperAddress | None = None

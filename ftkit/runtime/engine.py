@@ -21,7 +21,7 @@ from ftkit.config import Settings
 from ftkit.config.addresses import Address
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.role import Role
-from ftkit.core.script import Exit, Script, Stage
+from ftkit.core.script import Exit, Script
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -33,6 +33,7 @@ from ftkit.errors import (
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.runtime.activity.compilation import Compilations
+from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.stuck import may_wait
 from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
@@ -79,6 +80,7 @@ from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.joining.stream import MomentStream
 from ftkit.runtime.notice import Notice
 from ftkit.runtime.process_changes import in_this_process, undo_later
+from ftkit.runtime.quorum.comparison import Comparer
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.quorum.healing import Healer
@@ -90,6 +92,7 @@ from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
 from ftkit.runtime.step.standing import Standing
+from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.step.writer import Writer
@@ -119,7 +122,7 @@ class Engine:
     ) -> None:
         """Start the keeper. The first step joins the job."""
         self.settings = settings
-        self.state = StateRegistry()
+        self.state = StateRegistry(lambda: settings.planned_replicas == 1 >= self.step.num_replicas())
         self.trainer = threading.current_thread()
         """The training thread, which is the thread that made this rank join the job."""
         self._chooses_group = pg is None
@@ -163,7 +166,7 @@ class Engine:
 
         shared = SharedSignals(notice.leave, save, trains)
         shared.install(self.opened)
-        self.step.quorums.on_left = shared.resume
+        self.step.quorums.features.add(shared)
         install_sigterm(notice.hear, self.opened)
 
     def _open(self, pg: ProcessGroup | None, transport: Transport | None, user_data: dict[str, str]) -> None:
@@ -176,39 +179,61 @@ class Engine:
         is_ours, transport = transport is None, transport or self._default_transport()
         opened.callback(transport.close)
         self.bootstrap = Bootstrap(
-            settings, self.mailbox, self.state, transport_address=transport.address, user_data=user_data
+            settings,
+            self.mailbox,
+            self.state,
+            transport_address=transport.address,
+            user_data=user_data,
+            hear=lambda message: self.step.hear(message),
         )
         opened.callback(self.bootstrap.close)
         self.bootstrap.keeper.judge_hangs(lambda stacks: may_wait(stacks, self.trainer, self._gpu))
-        self.bootstrap.start()
         self.connections = Connections(settings, pg or self.default_group(), lambda: self.state.boxes)
         opened.callback(self.connections.close)
-        self._healer = Healer(transport, self.state, self.connections, settings)
+        progress = ProgressReporter()
+        undo_later(opened, progress.close)
+        self._healer = Healer(transport, self.state, self.connections, settings, progress.transfer)
         quorums = Quorums(
             settings,
             keeper=self.bootstrap.keeper,
             mailbox=self.mailbox,
             connections=self.connections,
             healer=self._healer,
+            comparer=Comparer(
+                self.state, self.connections, settings, self._healer.spread, lambda: self.watch.place()
+            ),
+            progress=progress,
             timeline=self.timeline,
         )
-        undo_later(opened, quorums.progress.close)
-        self.checkpoints = create_checkpointer(quorums, self.state, self.bootstrap.training)
+        self.step = TrainingStep(quorums)
+        opened.callback(self.step.stop)
+        self.bootstrap.start()
+        self.script = Script()
+        """Where the script is in its loops. The runtime only reads this."""
+        self.watch = LoopWatch(self.script, self.step.passes, self.state.rewind)
+        self.checkpoints = create_checkpointer(quorums, self.state, self.watch, self.bootstrap.training)
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
         membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
-        self.step = TrainingStep(quorums)
         self.state.register("ftkit", self.step.load_entries, self.step.save_entries)
-        self.watch = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
-        fall_back = (lambda: False) if self.checkpoints is None else self.checkpoints.replace_partial_copy
-        self.copy_ahead = CopyAhead(quorums, self.state, fall_back)
+        self.random_streams = RandomStreams(self.state, quorums.rank, settings.group_rank)
+        self._serving: tuple[CopySource, MomentStream] | None = None
+        if (live := self._healer.live) is not None:
+            source = CopySource(live, self.state, quorums, lambda: self.script.num_loops_left)
+            self._serving = source, MomentStream(live.transport, self.state, self.step)
+        streamed_bytes = int if self._serving is None else self._serving[1].nbytes
+        self.copy_ahead = CopyAhead(quorums, self.state, self.checkpoints, streamed_bytes)
         self.rehearsal = Rehearsal(self.step, self.copy_ahead)
         self.standing = Standing(self.step)
         self.writer = Writer(self.step, self.standing)
-        self.driver = StepDriver(
+        self.survivors = Survivors(
+            self.step, lambda: self.watch.is_tail_repeated(has_finished=self.driver.has_finished)
+        )
+        self.driver: StepDriver = StepDriver(
             self.step,
+            self.survivors,
             self.standing,
             self.writer,
             self.rehearsal,
@@ -221,9 +246,6 @@ class Engine:
         self.loaders = LoaderInterface(*parts, opened)
         self.wrappers = WrapperInterface(*parts, self.standing, self.loaders.data_has_ended)
         self.adapters = AdapterInterface(*parts, self.standing, self.writer)
-        self.script = Script()
-        """Where the script is in its loops. The runtime only reads this."""
-        self._healer.place = self.watch.place = lambda: len(Stage) * self.script.epoch + self.script.stage
         self.succession = Succession(
             self.driver,
             self.step,
@@ -273,18 +295,21 @@ class Engine:
                 FrozenSums(self.state, step),
                 FinalCheck(step.quorums, self.state),
             )
-        streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
-        features.add(streams, UpdateDraws(self.state, step))
-        if (live := self._healer.live) is not None:
-            features.add(CopySource(live, self.state, step.quorums, lambda: self.script.num_loops_left))
-            stream = MomentStream(live.transport, self.state, step)
+        features.add(self.random_streams, UpdateDraws(self.state, step))
+        if self._serving is not None:
+            source, stream = self._serving
+            features.add(source)
             features.add(stream, after=self.rehearsal)  # It ends a stream before others use the state.
-            self.copy_ahead.streamed_bytes = stream.nbytes
             self.opened.callback(stream.end)
         if self.checkpoints is not None:
-            self.checkpoints.contents.own = streams
+            self.checkpoints.contents.own = self.random_streams
             saver = ValidationSave(
-                self.adapters, step, self.state, self.checkpoints, lambda: self.bootstrap.group_store
+                self.adapters,
+                step,
+                self.state,
+                self.checkpoints,
+                self.random_streams,
+                lambda: self.bootstrap.group_store,
             )
             features.add(*filter(None, [self.checkpoints.snapshots]), self.checkpoints, saver)
             self.opened.callback(saver.stop)
@@ -388,7 +413,6 @@ class Engine:
         quorums = self.step.quorums
         self.callers = [frame for frame in stack() if frame.f_code in self._creators]
         self.opened.callback(self.callers.clear)
-        self.state.is_only_group = lambda: self.settings.planned_replicas == 1 >= self.step.num_replicas()
         self._copies.settle()
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             self._gpu = self.state.gpu() or torch.device("cuda", torch.cuda.current_device())
@@ -440,7 +464,7 @@ class Engine:
         self.driver.train_locally(dealer)
         peers = Peers(self.step, self.state, self.driver, self.meter, self.checkpoints)
         self.step.quorums.features.add(peers)
-        self._healer.settle, self._healer.live = peers.settle, None
+        self._healer.live = None
         return peers
 
     def shutdown(self) -> None:
@@ -529,7 +553,7 @@ class Engine:
                 how = "left" if failure.kind is Kind.LEFT else describe_exit() + where
                 if failure.error:
                     self.step.quorums.log_event("error", describe_error())
-                self.step.quorums.say_goodbye(
+                self.step.quorums.departure.say_goodbye(
                     how=how, failure=failure, finished=finished, reached_end=reached_end
                 )
         finally:

@@ -7,15 +7,17 @@ of their creation. CONTRIBUTING.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from enum import Flag, auto
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
+import torch
 
-from ftkit.core.model import Quorum, Record
-from ftkit.core.triage import Data
+from ftkit.core.model import Quorum, Record, Version
+from ftkit.core.rank import Phase
 
 
 class Numbers(msgspec.Struct, frozen=True):
@@ -34,6 +36,31 @@ class Numbers(msgspec.Struct, frozen=True):
     """A number that identifies the step's samples. The step fails unless all members send the same number."""
     digest: int = 0
     """A hash of state that must be equal. If it differs, the step fails, and the members compare states."""
+    covered: Sequence[torch.Tensor] = ()
+    """The parameters that the vote's own digest omits, because this feature compares them."""
+
+
+class Poll(NamedTuple):
+    """A feature's part of a vote between two steps, whose result it reads whatever the outcome."""
+
+    numbers: Sequence[int]
+    """The integers that all members all-reduce with MAX."""
+    read: Callable[[Sequence[int]], None]
+    """The function that receives the result."""
+
+
+class SaveStatus(Flag):
+    """What a feature that saves the state still has to do."""
+
+    NONE = 0
+    DUE = auto()
+    """`before_step` will read the whole state, so the heal before it must be complete."""
+    UNSAVED = auto()
+    """A quorum must form even with fewer than `min_replicas` members, to save the state."""
+    OWED = auto()
+    """`prepare` must run before any other collective. Only `met` may raise this flag."""
+    LACKS_RESULT = auto()
+    """This replica must not record that training has finished. It is read after `before_exit`."""
 
 
 class Feature:
@@ -55,21 +82,15 @@ class Feature:
     def on_heal(self) -> None:
         """React to a state that this replica has received from its peers or from a checkpoint."""
 
-    def on_head(self, *, is_repeated: bool) -> None:
-        """Act before the head of an epoch. `is_repeated` means that the job has already run this head."""
-
     def before_step(self) -> None:
         """Act between two steps, when the state is complete and equal on all members."""
 
     def on_begin(self) -> None:
         """Prepare a step that has just begun, before any loader draws its batches."""
 
-    def opening_ballot(self) -> Sequence[int]:
-        """Return integers that new members all-reduce with MAX, in one vote for all features."""
-        return ()
-
-    def read_opening(self, reduced: Sequence[int]) -> None:
-        """Read the all-reduced result of `opening_ballot`, or zeros if the step has failed."""
+    def opening_ballot(self) -> Poll | None:
+        """Return this feature's part of new members' first vote. If that fails, the result is zeros."""
+        return None
 
     def on_quorum(self) -> None:
         """React to a new set of members, whose first step has just begun. Collectives are allowed."""
@@ -88,21 +109,6 @@ class Feature:
         """Return whether a step that has passed the vote is committed. All ranks must answer alike."""
         return True
 
-    def mobility(self) -> Data:
-        """Return how the replicas could swap this feature's current batches, or `UNKNOWN` without any."""
-        return Data.UNKNOWN
-
-    def num_skipped_before(self) -> int:
-        """Return how many batches were skipped directly before this rank's, in the same lane."""
-        return 0
-
-    def describe_batches_of(self, replicas: Collection[str]) -> str:
-        """Name the samples that these replicas have drawn in the step, or return "" without any."""
-        return ""
-
-    def skip_batches_of(self, replicas: Collection[str]) -> None:
-        """Skip for good the batches that these replicas have drawn in the step, which is not approved."""
-
     def read_ballot(self, reduced: Numbers) -> None:
         """Read the all-reduced result of `ballot`. The step is committed, but not applied yet."""
 
@@ -120,25 +126,9 @@ class Feature:
 
     # -- a new quorum, which the salvager's thread may enter in the middle of a step ---------------------
 
-    @property
-    def is_unsaved(self) -> bool:
-        """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
-        return False
-
-    def before_join(self) -> None:
-        """Act once after the script's setup, before this rank copies any state or requests a quorum."""
-
-    def before_entering(self, quorum: Quorum) -> None:
-        """Prepare a planned quorum on a background thread. The members train on until this method returns."""
-
-    def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
-        """Return a context in which this rank requests a quorum and waits for it."""
+    def during(self, phase: Phase, *, in_step: bool) -> AbstractContextManager[None]:
+        """Return a context in which this rank requests a quorum (`OUT`), is `HEALING`, or is `LEAVING`."""
         return nullcontext()
-
-    @property
-    def is_about_to_save(self) -> bool:
-        """Whether `before_step` will read the whole state, so that the heal before it must be complete."""
-        return False
 
     def greeting(self) -> Sequence[int]:
         """Return integers that the members all-reduce with MAX when they have connected."""
@@ -147,16 +137,13 @@ class Feature:
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Read the all-reduced result of `greeting`. The members have not healed yet."""
 
-    def heal_ballot(self) -> Sequence[int]:
-        """Return integers that all members all-reduce with MAX in the vote that ends a heal."""
-        return ()
-
-    def read_heal_ballot(self, reduced: Sequence[int]) -> None:
-        """Read the all-reduced result of `heal_ballot`."""
-
-    def is_owed(self) -> bool:
-        """Whether `prepare` must run before any other collective."""
+    def catch_up(self, version: Version) -> bool:
+        """Try to bring this rank's state to `version` without a download, and return True on success."""
         return False
+
+    def heal_ballot(self) -> Poll | None:
+        """Return this feature's part of the vote that ends a heal."""
+        return None
 
     def prepare(self, *, may_block: bool) -> bool:
         """Do work that precedes the quorum's first step. Return True if the rank's status may have changed.
@@ -176,22 +163,18 @@ class Feature:
 
     # -- at any time, and at the exit --------------------------------------------------------------------
 
-    def on_validation(self) -> None:
-        """Act before a validation that an adapter repeats after a resume."""
+    def save_status(self) -> SaveStatus:
+        """Return what this feature still has to save."""
+        return SaveStatus.NONE
 
-    def on_validation_batch(self) -> None:
-        """Act before a validation batch that an adapter reports, outside of any forward pass."""
+    def on_validation(self, *, is_batch: bool) -> None:
+        """Act before a validation that an adapter reports or one of its batches, outside any forward pass."""
 
     def on_tick(self) -> None:
         """Check something on the watchdog's thread, about 20 times per second. This must not block."""
 
     def before_exit(self, *, ended: bool) -> None:
         """Act before an orderly exit, while the state is intact. `ended` means that training is complete."""
-
-    @property
-    def lacks_result(self) -> bool:
-        """Whether this replica must not record that training has finished, after `before_exit` has run."""
-        return False
 
     def before_goodbye(self) -> None:
         """Send a last report before the keeper is told that this rank exits, for whatever reason."""
@@ -202,17 +185,17 @@ Event = Callable[[Feature], None]
 
 
 class SharedVote:
-    """The integers of several features, which travel in one all-reduce."""
+    """The polls of several features, which travel in one all-reduce."""
 
-    def __init__(self, features: Iterable[Feature], hook: Callable[[Feature], Sequence[int]]) -> None:
-        """Call each feature's version of `hook`, such as `Feature.opening_ballot`."""
-        self._parts = [(feature, getattr(feature, hook.__name__)()) for feature in features]
-        self.numbers: list[int] = [number for _, part in self._parts for number in part]
+    def __init__(self, polls: Iterable[Poll | None]) -> None:
+        self._polls = [poll for poll in polls if poll is not None]
+        self.numbers = [number for poll in self._polls for number in poll.numbers]
 
-    def split(self, reduced: Sequence[int]) -> list[tuple[Feature, list[int]]]:
-        """Return each feature with its part of the all-reduced `numbers`."""
+    def read(self, reduced: Sequence[int]) -> None:
+        """Give each feature its part of the all-reduced `numbers`."""
         rest = iter(reduced)
-        return [(feature, list(islice(rest, len(part)))) for feature, part in self._parts]
+        for numbers, read in self._polls:
+            read(list(islice(rest, len(numbers))))
 
 
 class Features:
@@ -250,6 +233,18 @@ class Features:
         """Call each feature's version of `hook`."""
         for feature in self.using(hook):
             getattr(feature, hook.__name__)()
+
+    @contextmanager
+    def during(self, phase: Phase, *, in_step: bool = False) -> Iterator[None]:
+        """Run a block within each feature's context for `phase`."""
+        with ExitStack() as contexts:
+            for feature in self.using(Feature.during):
+                contexts.enter_context(feature.during(phase, in_step=in_step))
+            yield
+
+    def any_has(self, status: SaveStatus) -> bool:
+        """Return whether any feature reports `status`."""
+        return any(status in feature.save_status() for feature in self.using(Feature.save_status))
 
     def save_entries(self) -> dict[str, object]:
         """Return the entries of all features."""

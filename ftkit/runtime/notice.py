@@ -13,7 +13,7 @@ from ftkit.core.notice import Act, Times, decide, handover_left_s
 from ftkit.keeper.messages import HasNotice
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.quorum.quorums import PREPARE_S
+from ftkit.runtime.quorum.departure import PREPARE_S
 from ftkit.runtime.sigterm import discard_unread_output
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -108,7 +108,7 @@ class Notice(Feature):
         told = read_deadline(self._pipe)  # A later signal to the launcher may bring the deadline forward.
         own = math.inf if told.is_promised or not self._length_s else self._heard_at + self._length_s
         left_s = min(told.at, own) - now
-        quorums.limit_handover(handover_left_s(left_s, times, is_last=is_last))
+        quorums.departure.limit_handover(handover_left_s(left_s, times, is_last=is_last))
         if self._step.signalled or now < self._heard_at + told.answer_s:
             return
         act = decide(left_s if told.is_promised or self._length_s else 0.0, times, is_last=is_last)

@@ -12,17 +12,19 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import FrameType
 from typing import NoReturn
 
+from ftkit.core.rank import Phase
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.process_changes import Handler, is_main_thread, replace_handler, restore_handler
 from ftkit.runtime.sigterm import is_second_request
 
 
-class SharedSignals:
+class SharedSignals(Feature):
     """Wraps the handlers of preemption notices that were installed before the manager."""
 
     def __init__(
@@ -44,8 +46,15 @@ class SharedSignals:
                 replace_handler(number, ours)
                 opened.callback(restore_handler, ours)
 
+    @contextmanager
+    def during(self, phase: Phase, *, in_step: bool) -> Iterator[None]:
+        """Resume the handlers when the replica has left the job. They may raise in place of `Left`."""
+        yield
+        if phase is Phase.LEAVING:
+            self.resume()
+
     def resume(self) -> None:
-        """Do what a handler has been kept from doing. Call this when the replica has left the job."""
+        """Do what a handler has been kept from doing."""
         postponed, self._postponed = self._postponed, None
         if postponed is not None:
             postponed()

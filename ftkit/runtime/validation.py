@@ -32,6 +32,7 @@ from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
+from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
@@ -58,6 +59,7 @@ class ValidationSave(Feature):
         step: TrainingStep,
         state: StateRegistry,
         checkpoints: Checkpointer,
+        streams: RandomStreams,
         store: Callable[[], str],
     ) -> None:
         """`store` returns the address of the rendezvous store of this replica group."""
@@ -65,6 +67,7 @@ class ValidationSave(Feature):
         self._step = step
         self._state = state
         self._checkpoints = checkpoints
+        self._streams = streams
         self._store = store
         self._num_ranks = step.quorums.settings.group_world_size
         self._since = math.inf
@@ -161,15 +164,18 @@ class ValidationSave(Feature):
         frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "forward")
         callers = {id(frame.f_locals.get("self")) for frame in frames if is_sharded}
         if not any(id(part) in callers for model in self._state.models() for part in model.modules()):
-            self.on_validation_batch()
+            self._before_batch()
 
-    def on_validation(self) -> None:
-        """Remember the state, and whether it holds the trained weights."""
-        if self._watched and self._is_idle and self._step.rank.role is Role.MEMBER:
+    def on_validation(self, *, is_batch: bool) -> None:
+        """Before a validation, remember the state and whether it holds the trained weights."""
+        if is_batch:
+            self._before_batch()
+        elif self._watched and self._is_idle and self._step.rank.role is Role.MEMBER:
             rewind, is_trained = self._state.rewind, not self._are_weights_replaced()
+            self._streams.begin_tail()
             rewind.mark(lambda: rewind.is_interrupted and is_trained)
 
-    def on_validation_batch(self) -> None:
+    def _before_batch(self) -> None:
         """Save if the replica has been kept from leaving. Call this outside of any forward pass."""
         quorums = self._step.quorums
         is_trainer = quorums.timer.thread == threading.get_ident()

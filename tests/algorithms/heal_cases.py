@@ -18,7 +18,7 @@ import ftkit
 from ftkit.algorithms.gradients import local
 from ftkit.core.drift import Drift
 from ftkit.errors import GroupError
-from ftkit.runtime.quorum.healing import Healer
+from ftkit.runtime.quorum.comparison import Comparer
 from tests.algorithms.hsdp_cases import BUCKET, Net, batch, loss, shard_by_fsdp
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
@@ -88,9 +88,9 @@ def one_rank_receives_nothing(patch: pytest.MonkeyPatch) -> None:
 
 def one_rank_loses_a_vote(patch: pytest.MonkeyPatch) -> None:
     """Compare the states before each heal, and fail the first comparison's first vote on rank 0 only."""
-    name, failed = Healer._name_hyperparameters, dist.get_rank() != 0
+    name, failed = Comparer._name_hyperparameters, dist.get_rank() != 0
 
-    def fails_once(self: Healer, rank: Any) -> str:
+    def fails_once(self: Comparer, rank: Any) -> str:
         nonlocal failed
         names = name(self, rank)
         if not failed:
@@ -99,7 +99,7 @@ def one_rank_loses_a_vote(patch: pytest.MonkeyPatch) -> None:
         return names
 
     patch.setattr(Drift, "must_compare", lambda _, plan: bool(plan.healing))
-    patch.setattr(Healer, "_name_hyperparameters", fails_once)
+    patch.setattr(Comparer, "_name_hyperparameters", fails_once)
 
 
 def join(

@@ -17,7 +17,7 @@ from ftkit.config import Settings
 from ftkit.core.role import Role
 from ftkit.core.script import Script
 from ftkit.errors import FtkitError
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Feature, SharedVote
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.passes import Passes
 
@@ -50,6 +50,7 @@ class ScriptedManager:
         self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(
             script=Script(),
+            replaying=nullcontext,
             iterations=SimpleNamespace(enlist=lambda end, holders=(): end(True)),
             next_batch=lambda source: source.draw(None),
             warn=logging.getLogger(__name__).warning,
@@ -105,7 +106,11 @@ class ScriptedManager:
         self.abort()
 
     def add_feature(self, feature: Feature) -> None:
-        self.on_quorum(lambda: feature.read_opening(feature.opening_ballot()))
+        def open_alone() -> None:
+            vote = SharedVote([feature.opening_ballot()])
+            vote.read(vote.numbers)
+
+        self.on_quorum(open_alone)
         self.on_quorum(feature.on_quorum)
         self.on_commit(feature.on_commit)
         self.on_abort(feature.on_abort)

@@ -62,8 +62,7 @@ def job(store, monkeypatch):
 
     def make(*, runs):
         reports = []
-        made.append(one := claim.Claim(CheckpointStore(store.url), "job"))
-        one.on_outage = reports.append
+        made.append(one := claim.Claim(CheckpointStore(store.url), "job", lambda owner: None, reports.append))
         one.token, one.reports = one.propose(), reports
         if runs:
             one.renew()

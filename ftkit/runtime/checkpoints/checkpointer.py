@@ -27,18 +27,20 @@ from ftkit.core.checkpoints import (
 from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, Aborted, CheckpointError, ConfigError, FtkitError, GroupError
+from ftkit.keeper.messages import CheckpointReport, Renewal
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.attempt import Directory, WriteResult
-from ftkit.runtime.checkpoints.claim import Claim
+from ftkit.runtime.checkpoints.claim import Claim, Owner
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
 from ftkit.runtime.checkpoints.joiner import JoinerCheck
+from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.snapshots import Snapshots
 from ftkit.runtime.exit_code import note_final_save, unsaved_code
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Numbers, SaveStatus
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.registry import StateRegistry
@@ -57,7 +59,9 @@ _UNFINISHED = (
 )
 
 
-def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int) -> Checkpointer | None:
+def create_checkpointer(
+    quorums: Quorums, registry: StateRegistry, loop: LoopWatch, training: int
+) -> Checkpointer | None:
     """Create the checkpointer, or return None if `checkpoint_dir` is not set.
 
     A script may run several trainings in sequence. `training` is the index of the current one, starting at 0.
@@ -77,14 +81,19 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
         raise ConfigError("snapshot_interval is set, but snapshot_dir is not, so no snapshot would be taken")
     if training and is_set("checkpoint_dir"):
         url = f"{url.rstrip('/')}/training-{training + 1}"
-    return Checkpointer(CheckpointStore(url), quorums, registry, training)
+    return Checkpointer(CheckpointStore(url), quorums, registry, loop, training)
 
 
 class Checkpointer(Feature):
     """The object that decides when one rank saves a checkpoint, and when it resumes from one."""
 
     def __init__(
-        self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry, training: int
+        self,
+        store: CheckpointStore,
+        quorums: Quorums,
+        registry: StateRegistry,
+        loop: LoopWatch,
+        training: int,
     ) -> None:
         settings = self._settings = quorums.settings
         self._quorums = quorums
@@ -92,14 +101,16 @@ class Checkpointer(Feature):
         self._store = store
         self._request_s = max(LEAST_S, settings.timeout)
         """How long a start waits for one request to the storage."""
-        self._is_first_training = not training
-        self._claim = Claim(store, settings.job)
+        self._training = training
+        self._claim = Claim(
+            store, settings.job, self._publish, lambda why: quorums.tell_keeper(CheckpointReport(outage=why))
+        )
         self.membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self.membership, training)
         self._origin = directory.origin
         self.joiner = JoinerCheck(directory, quorums)
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
-        self.contents = Contents(registry, settings.job)
+        self.contents = Contents(registry, settings.job, loop)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         parts = (directory, quorums, self.contents, self._saver)
         self.snapshots = Snapshots(*parts, self.schedule, self._stalling) if settings.snapshot_dir else None
@@ -160,6 +171,13 @@ class Checkpointer(Feature):
         with limited(self._request_s):
             return self.contents.local is None and self._resumer.load_result()
 
+    def _publish(self, owner: Owner) -> None:
+        """Publish a renewal of the lock, for the joiners' `JoinerCheck`."""
+        where, training = self._store.location, self._training
+        self._quorums.tell_keeper(
+            Renewal(token=owner.token, time=owner.time, host=owner.host, directory=where, training=training)
+        )
+
     def _stalling(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which training waits for a checkpoint.
 
@@ -173,7 +191,7 @@ class Checkpointer(Feature):
     # -- a new quorum ----------------------------------------------------------------------------------
 
     @property
-    def is_unsaved(self) -> bool:
+    def _is_unsaved(self) -> bool:
         """Whether this replica should save its state if too few replicas are left to continue training.
 
         The value is False if this state has been saved, or if an attempt to save it has already been made.
@@ -183,14 +201,15 @@ class Checkpointer(Feature):
             version == BROKEN or version not in (self._saver.saved, self._tried)
         )
 
-    @property
-    def is_about_to_save(self) -> bool:
-        """Whether a periodic checkpoint is due."""
-        return self.schedule.due
-
-    def is_owed(self) -> bool:
-        """Whether `prepare` must look for a checkpoint or save one before the next step."""
-        return self._looks or self._saves
+    def save_status(self) -> SaveStatus:
+        """Return whether a checkpoint is due, must be loaded or saved before the next step, or is missing."""
+        flags = {
+            SaveStatus.DUE: self.schedule.due,
+            SaveStatus.UNSAVED: self._is_unsaved,
+            SaveStatus.OWED: self._looks or self._saves,
+            SaveStatus.LACKS_RESULT: self._lacks_result,
+        }
+        return SaveStatus(sum(flag.value for flag, holds in flags.items() if holds))
 
     def before_join(self) -> None:
         """Record the script's setup, which a received state may change."""
@@ -202,7 +221,7 @@ class Checkpointer(Feature):
         The replicas combine these integers with a MAX all-reduce, and pass the result to `met`.
         """
         schedule = self.schedule.greeting(time.monotonic())
-        return [self._claim.token, self._origin.stamp, self.is_unsaved, self._discarded_at, *schedule]
+        return [self._claim.token, self._origin.stamp, self._is_unsaved, self._discarded_at, *schedule]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Decide whether the replicas must load or save a checkpoint before they train together.
@@ -295,7 +314,7 @@ class Checkpointer(Feature):
             quorums.abort_collectives()
         except (CheckpointError, ConfigError) as error:
             self._claim.close(release=True)
-            quorums.give_up(type(error), first_line(error))
+            quorums.departure.give_up(type(error), first_line(error))
             raise
         self._keep_claim()
         resumed = self.resumed
@@ -427,7 +446,7 @@ class Checkpointer(Feature):
         """Report that the last state is not stored, in the log and with the exit code."""
         self._has_failed = True
         logger.error(_UNFINISHED, self._rank.version.step, self._store.url)
-        note_final_save(self._store.location, LEFT_EXIT if self._quorums.was_asked else FINAL_EXIT)
+        note_final_save(self._store.location, LEFT_EXIT if self._quorums.departure.was_asked else FINAL_EXIT)
 
     def _left_s(self, reason: Reason) -> float:
         """Return for how many more seconds a failed checkpoint is tried again."""
@@ -435,7 +454,7 @@ class Checkpointer(Feature):
             return 0.0
         settings, now = self._settings, time.monotonic()
         since = self._waits.setdefault(self._rank.version, now)
-        if reason is Reason.EXIT or self._quorums.was_asked:  # Someone is waiting for this exit.
+        if reason is Reason.EXIT or self._quorums.departure.was_asked:  # Someone is waiting for this exit.
             return since + settings.timeout - now
         unsaved_s = since - self._saver.saved_at
         return (
@@ -443,12 +462,12 @@ class Checkpointer(Feature):
         )
 
     @property
-    def lacks_result(self) -> bool:
+    def _lacks_result(self) -> bool:
         """Whether this replica does not know of a checkpoint that holds its last state.
 
         The record of a later training would also keep a restart from repeating an unsaved earlier one.
         """
-        has_failed = self._has_failed if self._is_first_training else unsaved_code() > 0
+        has_failed = unsaved_code() > 0 if self._training else self._has_failed
         return has_failed or not is_result_stored(self._rank.version, self._saver.saved)
 
     def before_exit(self, *, ended: bool) -> None:

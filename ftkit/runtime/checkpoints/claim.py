@@ -52,7 +52,15 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
 class Claim:
     """A job's lock on its checkpoint directory, which keeps other jobs from writing there."""
 
-    def __init__(self, store: CheckpointStore, job: str) -> None:
+    def __init__(
+        self,
+        store: CheckpointStore,
+        job: str,
+        on_renewal: Callable[[Owner], None],
+        on_outage: Callable[[str], None],
+    ) -> None:
+        """`on_outage` gets the reason whenever a renewal fails, and "" when the store works again."""
+        self._on_renewal, self._on_outage = on_renewal, on_outage
         self._store = store
         self._job = job
         self._outage = ""
@@ -65,10 +73,6 @@ class Claim:
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
         self._closed = False
-        self.on_renewal: Callable[[Owner], None] = lambda owner: None
-        """A callback that runs after each successful renewal of the lock."""
-        self.on_outage: Callable[[str], None] = lambda outage: None
-        """A callback that gets the reason whenever a renewal fails, and "" when the store works again."""
         self.is_probed = False
         """Whether this rank has taken part in the check of the directory at the job's start (`probe.py`)."""
 
@@ -83,7 +87,7 @@ class Claim:
         owner = Owner(job=self._job, token=self.token, time=at, host=host, pids=pids, pid=pid)
         self._store.write_owner(msgspec.structs.asdict(owner))
         if at:
-            self.on_renewal(owner)
+            self._on_renewal(owner)
 
     def propose(self) -> int:
         """Suggest a number (token) that identifies this run of the job in `owner.json`.
@@ -184,7 +188,7 @@ class Claim:
     def _note(self, outage: str) -> None:
         before, self._outage = self._outage, outage
         if (outage or before) and not self._closed:
-            self.on_outage(outage)
+            self._on_outage(outage)
             if not before:
                 logger.warning("the checkpoint directory does not work, but training continues: %s", outage)
             elif not outage:

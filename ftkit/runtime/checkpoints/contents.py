@@ -99,12 +99,12 @@ class Collected(NamedTuple):
 class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
-    def __init__(self, registry: StateRegistry, job: str) -> None:
+    def __init__(self, registry: StateRegistry, job: str, loop: LoopWatch) -> None:
         self._registry = registry
         self._job = job
         self.local: LocalTraining | None = None
         self.own: OwnState | None = None
-        self.loop = LoopWatch()
+        self.loop = loop
         self.is_exit_unknown = False
         """Whether the script has exited with a code that ftkit cannot see, so that it may have failed."""
         self.shardings: dict[str, str] = {}

@@ -33,17 +33,10 @@ _SILENT = (
 
 
 class JoinerCheck:
-    """Publishes the renewals of the job's lock, and compares a joining replica's directory with them."""
+    """Compares a joining replica's directory with the published renewals of the job's lock."""
 
     def __init__(self, directory: Directory, quorums: Quorums) -> None:
         self._directory, self._quorums = directory, quorums
-        directory.claim.on_renewal = self._publish
-
-    def _publish(self, owner: Owner) -> None:
-        where, training = self._directory.store.location, self._directory.training
-        self._quorums.tell_keeper(
-            Renewal(token=owner.token, time=owner.time, host=owner.host, directory=where, training=training)
-        )
 
     def run(self, interrupted: Callable[[], bool]) -> None:
         """Leave the job if it is running and uses another directory. All ranks of the group must call this.
@@ -61,7 +54,7 @@ class JoinerCheck:
             (verdict,) = self._quorums.connections.agree([verdict], timeout_s=limit_s)
         if verdict:
             error = self._refusal(verdict, job)
-            self._quorums.give_up(type(error), str(error))
+            self._quorums.departure.give_up(type(error), str(error))
             raise error
         if not (job.token and is_located):
             Thread(target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True).start()

@@ -10,23 +10,51 @@ continue. A resume from such a checkpoint discards no step.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import Any
+
+from ftkit.core.script import Script, Stage
+from ftkit.runtime.state.rewind import Rewind
+from ftkit.runtime.step.passes import Passes
 
 
 class LoopWatch:
     """Records when the script reads the step number, begins a step and completes a step."""
 
-    def __init__(self) -> None:
+    def __init__(self, script: Script, passes: Passes, rewind: Rewind) -> None:
+        self._script, self._passes, self._rewind = script, passes, rewind
+        self._is_exiting = False
         self._has_read = self._reads_within_steps = self._has_begun = False
         self._commits = 0
-        self.is_own: Callable[[], bool] = lambda: True
-        """Returns whether the script counts by itself, without ftkit's loops or a framework."""
-        self.place: Callable[[], int] = int
-        """Returns a number for the script's epoch and its stage in that epoch."""
         self.is_managed = False
         """Whether the loop is `manager.epochs` or `manager.steps`, which never run a step too many."""
         self.repeats_end = False
         """Whether the loaded state makes the script run the code at the end of its epoch again."""
+
+    def is_own(self) -> bool:
+        """Return whether the script counts by itself, without ftkit's loops or a framework."""
+        return not (self.is_managed or self._passes.has_framework)
+
+    def place(self) -> int:
+        """Return a number for the script's epoch and its stage in that epoch."""
+        return len(Stage) * self._script.epoch + self._script.stage
+
+    def note_exit(self) -> None:
+        """Record that this replica is about to exit."""
+        self._is_exiting = True
+
+    def position(self, *, has_finished: bool, is_replicated: bool = True) -> dict[str, Any]:
+        """Return the job's position. A framework's script skips the tail after its own checkpoint.
+
+        It also skips a tail in which it has exited, unless a notice has interrupted a validation there.
+        `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
+        """
+        is_owed = not self._is_exiting or self._rewind.is_interrupted or not self._script.has_tail_mark
+        repeats = (is_replicated and is_owed) or not self._passes.has_framework
+        return self._script.position(has_finished=has_finished, skips_tail=not repeats)
+
+    def is_tail_repeated(self, *, has_finished: bool) -> bool:
+        """Return whether a replica that received the state now would run this tail from its start."""
+        return self._script.has_tail_mark and "stage" in self.position(has_finished=has_finished)
 
     def read(self, *, is_within_step: bool) -> None:
         """Record that the script has read the step number."""

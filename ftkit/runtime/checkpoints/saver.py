@@ -88,7 +88,6 @@ class Saver:
         """The checkpoint names that this rank has already tried in `save`. A name must not be used twice."""
         self._prepared_in: int | None = None
         """The id of the last quorum for which `warm_up` has done its work."""
-        directory.claim.on_outage = lambda outage: quorums.tell_keeper(CheckpointReport(outage=outage))
 
     @property
     def is_busy(self) -> bool:

@@ -34,7 +34,7 @@ from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.hosts import GROUP, STORED, WRITERS, Hosts
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.staging import Staging
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Numbers, SaveStatus
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
@@ -119,10 +119,9 @@ class Snapshots(Feature):
         """Let the copy of the tensors end, because a heal may follow."""
         self._staged.wait()
 
-    @property
-    def is_about_to_save(self) -> bool:
-        """Whether a snapshot is due."""
-        return self._cycle.stage is Stage.DUE
+    def save_status(self) -> SaveStatus:
+        """Return whether a snapshot is due."""
+        return SaveStatus.DUE if self._cycle.stage is Stage.DUE else SaveStatus.NONE
 
     def before_step(self) -> None:
         """Begin a snapshot that is due, unless a stored checkpoint begins in this step."""

@@ -20,6 +20,7 @@ from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.channel import Channel
 from ftkit.runtime.step.standing import Standing
+from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
 
@@ -40,6 +41,7 @@ class StepDriver:
     def __init__(
         self,
         step: TrainingStep,
+        survivors: Survivors,
         standing: Standing,
         writer: Writer,
         rehearsal: Rehearsal,
@@ -62,6 +64,7 @@ class StepDriver:
         self._opened = opened
         self._features = step.quorums.features
         self._timer = step.quorums.timer
+        self._survivors = survivors
         self.joined = self.closed = False
         self.has_finished = False
         """Whether the manager is closed or closing because the script has reached the end of its training."""
@@ -217,7 +220,7 @@ class StepDriver:
         if not self._standing.quorum_id:
             self.join(may_rehearse=False)
         before = self._standing.quorum_id
-        yield Channel(self._step)
+        yield Channel(self._step, self._survivors)
         if self._standing.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self._writer.follow_vote(committed=self._writer.committed)
             if self._state.received and not self._step.started:

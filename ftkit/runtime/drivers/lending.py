@@ -8,16 +8,23 @@ end of an inner step. A replica that has not received that copy never contribute
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, Protocol
 
 import torch
 
+from ftkit.config.scrub import scrub
 from ftkit.core.heal_routes import lenders
+from ftkit.core.model import Record, Version
+from ftkit.core.rank import Phase
 from ftkit.errors import GroupError, HealError, JobMismatch
 from ftkit.runtime.drivers.peers import Peers
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import first_line
-from transport import StateMismatch, TransportError
+from ftkit.runtime.state.tree import deep_copy, map_tensors
+from transport import HTTPTransport, StateMismatch, TransportError
 from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
@@ -29,7 +36,7 @@ _BUSY, _READY = 1, 2
 """How a replica that has trained offers its state. A busy one has ignored the last request for it."""
 
 
-class ScriptState(Protocol):
+class Lendable(Protocol):
     """The script's state. Only the training thread calls these methods."""
 
     sharded: list[torch.Tensor]
@@ -45,20 +52,42 @@ class ScriptState(Protocol):
         """Take a peer's result of `lend`."""
 
 
-class Lending:
+class Lending(Feature):
     """The round thread's part in that transfer. All ranks of all replicas call `run` in each new quorum."""
 
-    def __init__(self, peers: Peers, ask: Ask, on_healed: Callable[[], None]) -> None:
-        """`on_healed` runs when this rank has received the global parameters, and so lacks the state."""
+    def __init__(
+        self, peers: Peers, ask: Ask, apply_round: Callable[[], bool], on_healed: Callable[[], None]
+    ) -> None:
+        """`on_healed` runs when this rank has received the global parameters, and so lacks the state.
+
+        `apply_round` is the argument of `Peers.settle`.
+        """
         self._peers = peers
         self._step = step = peers.step
         self._ask = ask
         self._healer = step.quorums.healer
-        self._healer.on_healed = on_healed
+        self._apply_round, self._on_healed = apply_round, on_healed
         self._timeout_s = step.quorums.settings.timeout
         self._is_busy = False
+        self._lends = threading.Lock()
+        self._lends_in = 0
+        """The id of the quorum in which replicas are waiting for the script's state, or 0."""
+        step.quorums.features.add(self)
 
-    def run(self, script: ScriptState, *, lacks: bool, has_stepped: bool, is_new: bool) -> None:
+    def catch_up(self, version: Version) -> bool:
+        """Apply the result of a round that the peers have committed."""
+        return self._peers.settle(version, self._apply_round)
+
+    @contextmanager
+    def during(self, phase: Phase, *, in_step: bool) -> Iterator[None]:
+        """Notice that a heal has replaced the global parameters."""
+        try:
+            yield
+        finally:
+            if phase is Phase.HEALING and self._healer.has_loaded:
+                self._on_healed()
+
+    def run(self, script: Lendable, *, lacks: bool, has_stepped: bool, is_new: bool) -> None:
         """Receive the script's state if this replica `lacks` it, or else send it to the replicas that do.
 
         Nothing is sent before the job's first inner step. `is_new` means that the training thread is still
@@ -84,20 +113,25 @@ class Lending:
             self._retry("no member of the quorum has the script's state")
         if not chosen:
             return
-        with self._healer.lending(quorum.id):
+        self._lends_in = quorum.id
+        try:
             if peers.name in chosen.values():
                 self._lend(quorum.id, script)
             elif lacks:
                 self._borrow(quorum.id, chosen[peers.name], script, is_new=is_new)
             peers.agree([0], wait_long=True)  # The copy stays published until all have received it.
+        finally:
+            with self._lends:
+                self._lends_in = 0
+                self._healer.transport.withdraw()
 
-    def _lend(self, quorum_id: int, script: ScriptState) -> None:
+    def _lend(self, quorum_id: int, script: Lendable) -> None:
         """Ask for the copy. If the inner step does not end, let the next quorum choose another lender."""
 
         def lend() -> None:
             self._is_busy = False
             self._peers.wake()
-            self._healer.lend(quorum_id, script.lend)
+            self._publish(quorum_id, script)
 
         self._is_busy = True
         self._ask(lend)
@@ -107,16 +141,49 @@ class Lending:
             why = f"has not finished an inner step within {self._timeout_s:g} s to send the script's state"
             self._step.abort(0, f"{self._peers.name} {why}")
 
-    def _borrow(self, quorum_id: int, lender: str, script: ScriptState, *, is_new: bool) -> None:
+    def _publish(self, quorum_id: int, script: Lendable) -> None:
+        """Publish a copy on the training thread. An error is published instead, and ends only the joiners."""
+        name, transport = _name(quorum_id), self._healer.transport
+        try:
+            # It may run collectives, so all ranks call it even if the quorum has ended (H5).
+            state = script.lend()
+            with self._lends:
+                if self._lends_in != quorum_id:  # The borrowers are no longer waiting.
+                    return
+                if isinstance(transport, HTTPTransport):
+                    transport.publish(name, state, snapshot=True)
+                else:
+                    transport.publish(name, deep_copy(map_tensors(state, torch.Tensor.detach)))
+        except Exception as error:
+            logger.warning("could not send the script's `state_dict`, so a replica cannot join: %r", error)
+            with self._lends, suppress(TransportError):  # This process may be about to exit.
+                if self._lends_in == quorum_id:
+                    transport.publish(name, {"error": scrub(repr(error))})
+
+    def _download(self, quorum_id: int, source: Record, into: object) -> dict[str, Any]:
+        """Download what `source` has published, unless the group's first rank does so for all ranks."""
+        healer, name, settings = self._healer, _name(quorum_id), self._step.quorums.settings
+        found: Any = {"state": None}
+        try:
+            healer.begin(quorum_id, name)
+            if healer.downloads:
+                address = source.transports[settings.group_rank]
+                found = healer.transport.fetch([address], name, into, deadline_s=settings.heal_timeout)
+        finally:
+            healer.end()
+        return dict(found)
+
+    def _borrow(self, quorum_id: int, lender: str, script: Lendable, *, is_new: bool) -> None:
         peers = self._peers
         # A script that is training may be busy, and its tensors must not be overwritten.
-        into = self._ask_for_examples(script) if is_new else Examples(script.sharded)
+        examples = self._ask_for_examples(script) if is_new else Examples(script.sharded)
+        into = examples if isinstance(self._healer.transport, HTTPTransport) else examples.state
         source = self._step.quorums.offers[quorum_id].records[lender]
-        lent: dict[str, Any] = {}
+        lent: Any = {}
         why, is_final = "another rank of this group has not received it", False
         try:
             with peers.awaiting():
-                lent = self._healer.borrow(quorum_id, source, into)
+                lent = self._download(quorum_id, source, into)
             if "error" in lent:
                 why, is_final = f"its `state_dict` has failed with {lent['error']}", True
         except TransportError as error:
@@ -127,10 +194,11 @@ class Lending:
             self._give_up(HealError(why))
         if has_failed:
             self._retry(why)
-        lent = self._healer.share_borrowed(lent, into)
+        if self._healer.receives_once:
+            lent = self._healer.pass_on(0, lent, into=into)
         self._ask(lambda: script.receive(lent))
 
-    def _ask_for_examples(self, script: ScriptState) -> Examples:
+    def _ask_for_examples(self, script: Lendable) -> Examples:
         found: list[Examples] = []
 
         def collect() -> None:
@@ -155,3 +223,7 @@ class Lending:
         self._step.rank.begin_heal()
         self._step.abort(0, str(error))
         raise error
+
+
+def _name(quorum_id: int) -> str:
+    return f"{quorum_id}.inner"

@@ -78,12 +78,6 @@ class Peers(Feature):
         state.beside_training = True
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
-        self.apply_round: Callable[[], bool] = lambda: False
-        """A callback that applies the result of the last synchronization to this replica's parameters.
-
-        A failure can keep this replica from learning that the other replicas have committed that result. The
-        callback then lets it catch up. The callback returns False if this replica does not have the result.
-        """
         self.meter, self.checkpoints = meter, checkpoints
         self.timer = quorums.timer
         self.step = self._step = step
@@ -230,7 +224,7 @@ class Peers(Feature):
             return self._connections.agree(list(values), timeout_s=_HOURS_S if comes_late else None)
         except GroupError as error:
             if not self._stopped:
-                self._step.quorums.end_with_group(error)
+                self._step.quorums.departure.end_with_group(error)
             raise
 
     def sum_in_group(self, tensors: Sequence[torch.Tensor]) -> None:
@@ -263,7 +257,7 @@ class Peers(Feature):
         if self._step.started or self._awaits:
             self._step.abort(0, f"{why} at {self.name}")
         elif self.is_over():  # the round thread is waiting for a new quorum
-            quorums.finished = finished
+            quorums.departure.finished = finished
             quorums.leave(why, asked=self.is_leaving())
         self.wake()
 
@@ -426,15 +420,15 @@ class Peers(Feature):
             self._rank.give_up(Fault.SICK if shares_data else Fault.FAILS, why)
             raise GroupError(why)
 
-    def settle(self, version: Version) -> bool:
+    def settle(self, version: Version, apply_round: Callable[[], bool]) -> bool:
         """Try to catch up to `version` without a download, and return True on success.
 
         A failure can keep this replica from learning that a synchronization was committed. The others commit
         only after this replica has confirmed that its all-reduce finished. It therefore has the result, and
-        only needs to apply it.
+        only needs to apply it. `apply_round` does that, or returns False if the result is gone.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
-        if not whole or version != self._attempted or not self.apply_round():
+        if not whole or version != self._attempted or not apply_round():
             return False
         self._step.count_batches()
         return True

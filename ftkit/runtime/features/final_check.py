@@ -71,7 +71,7 @@ class FinalCheck(Feature):
         quorums = self._quorums
         own = (
             quorums.settings.replica_id,
-            quorums.rank.drift.held(quorums.healer.digest_tensors(), finite=finite),
+            quorums.rank.drift.held(quorums.comparer.digest_tensors(), finite=finite),
         )
         parts = quorums.connections.votes.all_gather(msgspec.json.encode(own))
         found: dict[str, Held] = {}

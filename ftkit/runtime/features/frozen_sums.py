@@ -4,38 +4,25 @@ Every byte is still compared once in `digest_every` steps, but no step takes muc
 
 A join would read these parameters three times while the job waits: to compare the sources, to find what the
 joiner lacks, and to check its first update. Only the second reading must happen in the pause, because the
-script may write through `.data` until then. The sources therefore hash them while they still train. The third
-reading is omitted if the second has verified the joiner's parameters.
+script may write through `.data` until then. The sources therefore hash them while they still train
+(`Comparer.hash_ahead`). The third reading is omitted if the second has verified the joiner's parameters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 
 from ftkit.core.drift import digest_of
 from ftkit.core.model import Quorum, Record
-from ftkit.core.rank import Phase
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Numbers, Poll
 from ftkit.runtime.state.digest import large_frozen, plain_tensors, sums_of
-from ftkit.runtime.state.region import Region
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.step.training_step import TrainingStep
-from transport.state.manifest import checksum
-from transport.state.tensors import is_ordinary, memory_of, memory_view
-
-
-class _Ahead(NamedTuple):
-    """A hash of parameters that was taken shortly before a planned quorum."""
-
-    quorum_id: int = 0
-    parameters: Sequence[torch.Tensor] = ()
-    digest: int = 0
+from transport.state.tensors import is_ordinary, memory_view
 
 
 class FrozenSums(Feature):
@@ -45,56 +32,34 @@ class FrozenSums(Feature):
 
     def __init__(self, state: StateRegistry, step: TrainingStep) -> None:
         self._state, self._step, self._rank = state, step, step.rank
+        self._comparer = step.quorums.comparer
         self._frozen: list[torch.Tensor] | None = None
         """The parameters, which all members look up in the same steps."""
-        self._ahead = _Ahead()
-        self._replaced: Sequence[torch.Tensor] = ()
-        """The parameters for which the running comparison uses the hash in `_ahead`."""
         self._is_verified = False
         """Whether the quorum's heal has verified the parameters of all members that it has healed."""
-        state.compared_in_slices = self._omitted
-        step.quorums.healer.hashed_ahead = self._hashed_ahead
-
-    def before_entering(self, quorum: Quorum) -> None:
-        """Hash the parameters for the comparison that precedes a heal from several sources."""
-        if self._rank.must_meet(quorum) or self._step.num_replicas() < 2:
-            return
-        exempt = self._state.divergence.exempt
-        parameters = [p for p in self._frozen or () if p not in exempt and _is_dense(p)]
-        with suppress(OSError, RuntimeError):  # The comparison then reads them.
-            parts = plain_tensors(parameters)
-            self._ahead = _Ahead(quorum.id, parameters, digest_of(map(_hash_in_use, parts)))
-
-    @contextmanager
-    def _hashed_ahead(self) -> Iterator[int]:
-        ahead, self._ahead, quorum = self._ahead, _Ahead(), self._rank.quorum
-        is_recent = quorum is not None and quorum.id == ahead.quorum_id and not self._rank.drift.found
-        self._replaced = ahead.parameters if is_recent else ()
-        try:
-            yield ahead.digest if self._replaced else 0
-        finally:
-            self._replaced = ()
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Look the parameters up again in the next vote, as a new member does."""
-        self._frozen = None
+        self.on_heal()
         self._is_verified = False
 
-    def heal_ballot(self) -> Sequence[int]:
-        """Return whether this member has healed, and its parameters may still differ from those received."""
+    def heal_ballot(self) -> Poll:
+        """Tell whether this member has healed, and its parameters may still differ from those received."""
         plan = self._rank.plan
         if plan is None or not plan.heals:
-            return [False]
+            return Poll([False], self._read_doubt)
         frozen = large_frozen(self._state.stored_parameters())
-        return [bool(plan.drifted) or not (frozen and self._step.quorums.healer.has_verified(frozen))]
+        is_verified = not plan.drifted and frozen and self._step.quorums.healer.has_verified(frozen)
+        return Poll([not is_verified], self._read_doubt)
 
-    def read_heal_ballot(self, reduced: Sequence[int]) -> None:
+    def _read_doubt(self, reduced: Sequence[int]) -> None:
         """Learn whether the vote on the next update must compare all of the parameters."""
         self._is_verified = not reduced[0]
 
     def on_heal(self) -> None:
         """Forget the parameters, because loading a state may have replaced them."""
         self._frozen = None
+        self._comparer.note_frozen(())
 
     def ballot(self) -> Numbers | None:
         """Return the hash of this step's slice."""
@@ -104,30 +69,28 @@ class FrozenSums(Feature):
             self._frozen = [] if self._step.shardings_differ else large_frozen(state.stored_parameters())
             free = state.unshared_parameters()
             self._frozen = [one for one in self._frozen if one not in free]
-        if not self._frozen or self._step.num_copies() < 2:
+            self._comparer.note_frozen(self._frozen)
+        if not self._frozen:
             return None
-        tensors = plain_tensors(p for p in self._frozen if p not in state.divergence.exempt)
-        return Numbers(digest=digest_of(filter(None, (_sum_slice(one, index, count) for one in tensors))))
+        compared = self._frozen if self._step.num_copies() > 1 else ()
+        tensors = plain_tensors(p for p in compared if p not in state.divergence.exempt)
+        sums = [*filter(None, (_sum_slice(one, index, count) for one in tensors))]
+        return Numbers(
+            digest=digest_of(sums) if compared else 0, covered=() if self._is_doubtful else self._frozen
+        )
 
-    def _omitted(self) -> list[torch.Tensor]:
-        """Return the parameters that a digest omits. A vote omits them unless it has a reason for doubt."""
+    @property
+    def _is_doubtful(self) -> bool:
+        """Whether this vote's digest, if it has one, must read all of the parameters."""
         rank = self._rank
-        if rank.phase is not Phase.COMPUTING or not self._step.collectives.finite or rank.plan is None:
-            return [*self._replaced]
-        is_doubtful = rank.drift.follows_heal(rank.version.step, rank.plan) and not self._is_verified
-        return [] if is_doubtful else self._frozen or []
-
-
-def _is_dense(parameter: torch.Tensor) -> bool:
-    return all(
-        is_ordinary(part) and part.is_cpu and part.is_contiguous() for part in plain_tensors([parameter])
-    )
-
-
-def _hash_in_use(tensor: torch.Tensor) -> int:
-    """Hash a tensor that the script may change or free meanwhile."""
-    found = checksum(Region.of(memory_of(tensor)).read(0, tensor.nbytes))
-    return int.from_bytes(found[:8], "little", signed=True)
+        if (
+            rank.error
+            or self._step.collectives.failed
+            or not self._step.collectives.finite
+            or rank.plan is None
+        ):
+            return True
+        return rank.drift.follows_heal(rank.version.step, rank.plan) and not self._is_verified
 
 
 def _sum_slice(tensor: torch.Tensor, index: int, count: int) -> int:

@@ -10,6 +10,7 @@ import json
 import logging
 import math
 import textwrap
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -18,7 +19,17 @@ import msgspec
 
 from ftkit.core.model import FRESH, Quorum, Record
 from ftkit.core.rank import OTHERS, Fault
-from ftkit.core.triage import WARM_UP, Action, Finding, Measurement, Recent, Triage, combine, suspects_of
+from ftkit.core.triage import (
+    WARM_UP,
+    Action,
+    Data,
+    Finding,
+    Measurement,
+    Recent,
+    Triage,
+    combine,
+    suspects_of,
+)
 from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
@@ -34,6 +45,26 @@ _VERDICTS = 256
 _CALM, _ALARM = Numbers(job=(0,)), Numbers(job=(1,))
 _TRIAL = "the replicas have tried each other's batches, so the step is repeated (check_gradients)"
 _ADVICE = "Set check_gradients to repeat such a step, and to exclude a sick replica or skip a bad batch"
+
+
+class DrawnBatches(ABC):
+    """A loader's feature, through which the check moves or skips the batches of the running step."""
+
+    @abstractmethod
+    def mobility(self) -> Data:
+        """Return how the replicas could swap the batches, or `UNKNOWN` without any."""
+
+    @abstractmethod
+    def num_skipped_before(self) -> int:
+        """Return how many batches were skipped directly before this rank's, in the same lane."""
+
+    @abstractmethod
+    def describe_batches_of(self, replicas: Collection[str]) -> str:
+        """Name the samples that these replicas have drawn, or return "" without any."""
+
+    @abstractmethod
+    def skip_batches_of(self, replicas: Collection[str]) -> None:
+        """Skip for good the batches that these replicas have drawn. The step is not approved."""
 
 
 class GradientCheck(Feature):
@@ -137,21 +168,23 @@ class GradientCheck(Feature):
         if finding.action is Action.COMMIT:
             self._count_update(finding, reports)
             return True
-        for feature in self._quorums.features if finding.action is Action.SKIP else ():
-            feature.skip_batches_of(finding.names)
+        for loader in self._loaders() if finding.action is Action.SKIP else ():
+            loader.skip_batches_of(finding.names)
         self._quorums.fail(FtkitError(why))
         self._step.rank.dismiss(tuple(reports) if finding.action is Action.GIVE_UP else (), Fault.FAILS, why)
         return False
 
+    def _loaders(self) -> list[DrawnBatches]:
+        return [feature for feature in self._quorums.features if isinstance(feature, DrawnBatches)]
+
     def _exchange(self) -> dict[str, Measurement] | None:
         """Return the report of each member. After a failure, return None on all ranks of this group."""
         quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
-        data = max(feature.mobility() for feature in quorums.features)
-        num_skipped = max(feature.num_skipped_before() for feature in quorums.features)
-        norms = self._step.passes.norms
-        read_scale = None if norms.withholds else norms.loss_scale  # torch's scaler is noticed within a step.
-        # Reading the scale waits for a GPU, and only an overflow needs it.
-        scale = None if read_scale is None else read_scale() if self._own.highest == math.inf else 0.0
+        data = max((one.mobility() for one in self._loaders()), default=Data.UNKNOWN)
+        num_skipped = max((one.num_skipped_before() for one in self._loaders()), default=0)
+        scale = self._step.passes.norms.loss_scale(
+            reads=self._own.highest == math.inf
+        )  # Only an overflow needs it.
         own = self._own._replace(data=data, loss_scale=scale, num_skipped=num_skipped)
         try:
             planes = [
@@ -197,7 +230,7 @@ class GradientCheck(Feature):
 
     def _origin(self, names: Collection[str]) -> str:
         """Return the sentences that name the samples behind these replicas' gradients."""
-        batches = (feature.describe_batches_of(names) for feature in self._quorums.features)
+        batches = (loader.describe_batches_of(names) for loader in self._loaders())
         return "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
 
     def _count_update(self, finding: Finding, reports: Mapping[str, Measurement]) -> None:

@@ -70,10 +70,9 @@ class RandomStreams(Feature):
         self._received_heads: dict[str, list[str]] = {}
         """For each of these generators in a received state: its state before the head, and its latest one."""
         self._has_trained = False
-        state.rewind.before_mark = self._begin_tail
         state.before_save.append(self._remember)  # Every load follows a save.
-        state.replaying = self.replaying
-        state.drawn_by_heads = self._before_head.keys()
+        self.drawn_by_heads = self._before_head.keys()
+        """The names of the generators from which the epochs' heads draw. A heal moves those to its epoch."""
 
     @property
     def owner(self) -> str:
@@ -134,7 +133,7 @@ class RandomStreams(Feature):
 
     # -- the heads of the epochs -----------------------------------------------------------------------
 
-    def on_head(self, *, is_repeated: bool) -> None:
+    def begin_head(self, *, is_repeated: bool) -> None:
         """Let a head draw the numbers of the job's epoch, and not those of this process's first one."""
         if is_repeated:
             self._set(self._before_head)
@@ -178,8 +177,8 @@ class RandomStreams(Feature):
         heads = {_HEAD + name: state for name, state in self._before_head.items()}
         return json.dumps(self._get() | self._pending | earlier | heads).encode()
 
-    def _begin_tail(self) -> None:
-        """Remember the generators in `state`. After a resume, the repeated tail draws from them again."""
+    def begin_tail(self) -> None:
+        """Remember the generators in `state` before `Rewind.mark`, because the repeated code draws again."""
         states = self._get() | self._pending
         self._before_tail = {name: state for name, state in states.items() if name.startswith("state.")}
         self._set({name: self._pending.pop(name) for name in self._before_tail if name in self._pending})

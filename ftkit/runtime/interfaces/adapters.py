@@ -76,8 +76,12 @@ class AdapterInterface(StepInterface):
 
     def begin_validation(self) -> None:
         """Remember the state from which a resume repeats the validation, until `end_validation`."""
-        self._step.quorums.features.call(Feature.on_validation)
+        self._on_validation(is_batch=False)
 
     def before_validation_batch(self) -> None:
         """Let a replica that wants to leave save now. Call this outside of any forward pass."""
-        self._step.quorums.features.call(Feature.on_validation_batch)
+        self._on_validation(is_batch=True)
+
+    def _on_validation(self, *, is_batch: bool) -> None:
+        for feature in self._step.quorums.features.using(Feature.on_validation):
+            feature.on_validation(is_batch=is_batch)

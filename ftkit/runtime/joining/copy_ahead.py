@@ -16,15 +16,16 @@ import logging
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import compress
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from ftkit.core.join_plan import Conditions, Stages, choose_stages, loss_s
 from ftkit.core.model import BROKEN, FRESH, Version
+from ftkit.core.rank import Phase
 from ftkit.errors import GroupError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import StepPhase
@@ -75,12 +76,29 @@ class Copy(NamedTuple):
     """Whether the copy is a consistent snapshot of `version`."""
 
 
+class StoredState(Protocol):
+    """What a copy needs from the job's checkpoints."""
+
+    def before_join(self) -> None:
+        """Record the script's setup, which a received state may change."""
+
+    def replace_partial_copy(self) -> bool:
+        """Arrange for a checkpoint to replace a partial copy, and return whether one exists."""
+
+
 class CopyAhead(Feature):
     """Copies a peer's state to one rank of a new replica, before that replica joins the job."""
 
-    def __init__(self, quorums: Quorums, state: StateRegistry, fall_back: Callable[[], bool]) -> None:
-        """`fall_back` arranges for a checkpoint to replace a partial copy, and returns whether one exists."""
-        self._quorums, self._state, self._fall_back = quorums, state, fall_back
+    def __init__(
+        self,
+        quorums: Quorums,
+        state: StateRegistry,
+        checkpoints: StoredState | None,
+        streamed_bytes: Callable[[], int],
+    ) -> None:
+        """`streamed_bytes` returns how much of the state can follow during the first step (`stream.py`)."""
+        self._quorums, self._state, self._checkpoints = quorums, state, checkpoints
+        self._streamed_bytes = streamed_bytes
         self._healer, self._settings, self._rank = quorums.healer, quorums.settings, quorums.rank
         self._mailbox, self._progress = quorums.mailbox, quorums.progress
         self._connections = quorums.connections
@@ -90,8 +108,6 @@ class CopyAhead(Feature):
         self._failures = 0
         self._trained: set[int] = set()
         """The addresses of the trained parameters and of their optimizer state."""
-        self.streamed_bytes: Callable[[], int] = int
-        """Returns how much of the state this rank can receive during its first step; see `stream.py`."""
         self.stages = Stages()
         """The stages that all ranks of this replica have chosen for its join."""
         self.result: Copy | None = None
@@ -111,8 +127,8 @@ class CopyAhead(Feature):
         the first quorum, because the job may need the state of a member.
         """
         has_tried, self._has_tried, live = self._has_tried, True, self._healer.live
-        if not has_tried:
-            self._quorums.features.call(Feature.before_join)
+        if not has_tried and self._checkpoints is not None:
+            self._checkpoints.before_join()
         if has_tried or live is None:
             return self.result
         self._progress.mark(StepPhase.HEALING)
@@ -202,7 +218,7 @@ class CopyAhead(Feature):
         # The host counts much of a GPU's computation as waiting.
         work_s = pace.work_s if self._state.gpu() is None else pace.step_s
         transfers = (missing_bytes * s_per_byte, trained_bytes * s_per_byte)
-        streamed_s = self.streamed_bytes() * s_per_byte
+        streamed_s = self._streamed_bytes() * s_per_byte
         times = (pace.step_s, work_s, pace.warm_up_s, *transfers, checksum_s(frozen), streamed_s)
         has_hung = self._mailbox.sources is not None and self._mailbox.sources.follows_hang
         any_failed, num_members, compiles, follows_hang, *micros = self._agree(
@@ -302,8 +318,12 @@ class CopyAhead(Feature):
         if is_exact:  # As after loading a checkpoint, the replica still heals from any that has trained.
             self._rank.adopt(self.result.version)
 
+    def during(self, phase: Phase, *, in_step: bool) -> AbstractContextManager[None]:
+        """Use the time in which this rank waits for a quorum."""
+        return self._copying() if phase is Phase.OUT else nullcontext()
+
     @contextmanager
-    def during_request(self, *, in_step: bool) -> Iterator[None]:
+    def _copying(self) -> Iterator[None]:
         """Copy the state unless that was considered before, and refresh the copy while the block runs."""
         self.copy(may_rehearse=False)
         live, rank = self._healer.live, self._rank
@@ -337,7 +357,11 @@ class CopyAhead(Feature):
                 except TransportError as error:
                     logger.debug("could not refresh the copy from %s: %s", source.replica_id, error)
                     self._failures += 1
-            elif not self._stopping and self._rank.version == BROKEN and self._fall_back():
+            elif (
+                not self._stopping
+                and self._rank.version == BROKEN
+                and (self._checkpoints is not None and self._checkpoints.replace_partial_copy())
+            ):
                 # Untrained members resume from the checkpoint, which replaces the mixed state (C3).
                 self._rank.resume(FRESH)
                 self._mailbox.wake()

@@ -21,7 +21,7 @@ import msgspec
 
 from ftkit.core.model import FRESH, Version
 from ftkit.core.rank import Phase
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Numbers, SaveStatus
 from ftkit.runtime.joining.frozen import frozen_weights, sample_hashes
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
@@ -103,10 +103,9 @@ class CopySource(Feature):
         rank = self._rank
         return rank.quorum is not None and rank.held >= FRESH
 
-    @property
-    def is_about_to_save(self) -> bool:
-        """Whether a joiner waits for an outline of the next step boundary."""
-        return self._is_asked or self._is_due
+    def save_status(self) -> SaveStatus:
+        """Return whether a joiner waits for an outline of the next step boundary."""
+        return SaveStatus.DUE if self._is_asked or self._is_due else SaveStatus.NONE
 
     def _step_s(self) -> float:
         """Return the median duration of the latest steps, or 0 if it is unknown."""

@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 
 import torch
 
@@ -23,7 +23,7 @@ from ftkit.core.heal_routes import forwarders, routes_of
 from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.errors import HealError
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Feature, SaveStatus
 from ftkit.runtime.process_changes import in_this_process
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
@@ -70,10 +70,9 @@ class MomentStream(Feature):
         self._hooks = ExitStack()
         self._ending = threading.RLock()
         self._waiting_since: float | None = None
-        self._was_used = self._has_failed = self._is_off = False
+        self._has_begun = self._was_used = self._has_failed = self._is_off = False
         self._use_here = in_this_process(self._use)  # A forked child has no thread to wait for.
         self._answer_others, transport.answer = transport.answer, self._answer
-        self._quorums.around_heal = self._around_heal
         self._quorums.waits.sources.append(lambda: [self._waiting_since])
 
     # -- the decision ------------------------------------------------------------------------------------
@@ -114,7 +113,7 @@ class MomentStream(Feature):
             return "an earlier stream has failed"
         if self._rank.question or self._rank.lacks_members or self._state.rewind.is_repeated():
             return "no step follows at once"
-        if any(feature.is_about_to_save for feature in self._quorums.features):
+        if self._quorums.features.any_has(SaveStatus.DUE):
             return "the state is about to be saved"
         return "other objects refer to the optimizer's tensors" if moments.has_aliases() else ""
 
@@ -138,6 +137,10 @@ class MomentStream(Feature):
 
     # -- the transfer ------------------------------------------------------------------------------------
 
+    def during(self, phase: Phase, *, in_step: bool) -> AbstractContextManager[None]:
+        """Take part in each heal."""
+        return self._around_heal() if phase is Phase.HEALING else nullcontext()
+
     @contextmanager
     def _around_heal(self) -> Iterator[None]:
         """Leave the moments out of the heal in the block, and then begin to stream them."""
@@ -149,14 +152,14 @@ class MomentStream(Feature):
             return
         moments = self._state.objects.moments = self._find()
         self._quorum, self._was_used, self._has_failed = self._rank.quorum, False, plan.heals
-        moments.on_use = lambda: self._refuse_in_heal(moments)
-        moments.hide()
+        self._has_begun = False
+        moments.hide(lambda: self._use_here() if self._has_begun else self._refuse_in_heal(moments))
         with self._state.objects.without(moments):
             yield
             moments.tensors = moments.find()  # Loading may have replaced them.
         if self._was_used:
             raise HealError("a `load_state_dict` has read the optimizer's state before all of it had arrived")
-        moments.on_use = self._use_here
+        self._has_begun = True
         self._begin(moments, records)
 
     def _refuse_in_heal(self, moments: Moments) -> None:

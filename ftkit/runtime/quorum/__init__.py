@@ -1,7 +1,8 @@
 """Move a rank from one quorum to the next: connect to the members, heal, and leave.
 
 `Quorums.advance` runs the phases between two steps. `connections.py` holds the sockets and the process group,
-`healing.py` transfers the state, and `mailbox.py` holds the keeper's messages.
+`comparison.py` compares the state, `healing.py` transfers it, `departure.py` leaves, and `mailbox.py` holds
+the keeper's messages.
 
 NCCL restricts how the communicators of one GPU may be used together (invariant H8, docs/gpus.md):
 

@@ -11,36 +11,29 @@ may follow during the next step (`joining/stream.py`).
 
 from __future__ import annotations
 
-import json
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
 
 import torch
 
 from ftkit.config import Settings
-from ftkit.config.scrub import scrub
-from ftkit.core.drift import Held, choose, digest_of
 from ftkit.core.heal_plan import Plan
 from ftkit.core.heal_routes import Route, forwarders, routes_of
-from ftkit.core.model import Record, Version
+from ftkit.core.model import Record
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch, StepFailed
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.runtime.feature import Feature, SharedVote
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
-from ftkit.runtime.state.digest import WRAP, plain_tensors
-from ftkit.runtime.state.divergence import first_few
+from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.garbage import rare_collections
-from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.own import copy_between_ranks
-from ftkit.runtime.state.registry import Save, StateRegistry
-from ftkit.runtime.state.tree import deep_copy, map_tensors, memory_of, tensors_in
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.tree import memory_of, tensors_in
 from transport import (
     DistributedTransport,
     HTTPTransport,
@@ -58,8 +51,6 @@ from transport.state.match import Examples
 from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
-A = TypeVar("A")
-T = TypeVar("T")
 
 _IN_GROUP = "group"
 """The name under which a rank publishes its state for the other ranks of its group."""
@@ -78,8 +69,11 @@ class Healer:
         state: StateRegistry,
         connections: Connections,
         settings: Settings,
+        show_progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
-        self._transport = transport
+        """`show_progress` receives the finished and the total bytes of a long transfer."""
+        self._show_progress = show_progress
+        self.transport = transport
         self._state = state
         self._connections = connections
         self._group_rank = settings.group_rank
@@ -92,16 +86,8 @@ class Healer:
             LiveState(transport) if isinstance(transport, HTTPTransport) and not settings.alone else None
         )
         """The tensors that a joiner may copy early, or None in local training or with another transport."""
-        self.show_progress: Callable[[int, int], None] = lambda done, total: None
-        """A callback that receives the finished and the total bytes of a long transfer."""
-        self.place: Callable[[], int] = int
-        """A callback that returns a number for the script's epoch and its stage in it."""
-        self.hashed_ahead: Callable[[], AbstractContextManager[int]] = lambda: nullcontext(0)
-        """A callback for a block in which the digest omits some tensors. It yields their earlier hash."""
         self._received: object = None
         """The state that the running heal has verified with checksums, and has loaded."""
-        self._hyperparameters = ""
-        """A description of the hyperparameters that differed before the last comparison."""
         self._lock = threading.Lock()
         self._name = ""
         """The name that identifies the running state transfer to the transport, or "" if there is none."""
@@ -110,97 +96,13 @@ class Healer:
 
         One possible cause is that LocalSGD or DiLoCo changed the tensors during the transfer.
         """
-        self.settle: Callable[[Version], bool] = lambda version: False
-        """A callback that tries to reach the newest state without downloading it.
-
-        It receives the version of the state to reach, and returns True on success. LocalSGD and DiLoCo use it
-        to apply an all-reduce result that this replica already has.
-        """
-        self.on_healed: Callable[[], None] = lambda: None
-        """A callback that runs when this rank has loaded a peer's state."""
+        self.has_loaded = False
+        """Whether this rank has loaded a peer's state in the latest heal, even if that has then failed."""
         self._over = 0
         """The id of the newest quorum that was aborted.
 
         A transfer for that quorum, or for an older one, is refused.
         """
-        self._lends = threading.Lock()
-        self._lends_in = 0
-        """The id of the quorum in which `lend` may currently publish the script's state, or 0.
-
-        `lend` does nothing for another id, because no replica is waiting for that state any more.
-        """
-
-    def digest(self) -> int:
-        """Return a hash of this rank's tensors and hyperparameters; see `digest_tensors`."""
-        if self._state.beside_training:
-            return self.digest_tensors()
-        return (self.digest_tensors() + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
-
-    def digest_tensors(self) -> int:
-        """Return a hash of this rank's part of the parameters and optimizer state.
-
-        If the groups have different sharding layouts, the hash covers the whole group, and all ranks of all
-        groups must call this method.
-        """
-        shard_table = self._connections.shard_table
-        if shard_table is None:
-            return self._state.digest()
-        return self._connections.add_up(self._state.total(shard_table))
-
-    def compare(self, rank: Rank) -> list[int]:
-        """Check whether the replicas hold the same state, by exchanging hashes.
-
-        The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
-        """
-        self._hyperparameters = self._together(self._name_hyperparameters, rank)
-        highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
-        examine = partial(self._state.examine, is_up_to_date=rank.is_up_to_date)
-        if self._connections.copies > 1 and rank.drift.found:
-            self._together(examine, highest)
-            self._repair_copies(rank)
-            return self._exchange_digests(rank)
-        with self.hashed_ahead() as ahead:
-            numbers = self._together(partial(self._exchange_digests, ahead=ahead), rank)
-        if _differ(numbers) and not rank.drift.found:  # A script may have written while a member hashed.
-            numbers = self._together(self._exchange_digests, rank)
-        if _differ(numbers) and self._connections.shard_table is None:
-            self._together(examine, highest)
-            numbers = self._exchange_digests(rank, differ=True)  # they may have exempted more parameters
-        return numbers
-
-    def _together(self, vote: Callable[[A], T], argument: A) -> T:
-        """Run votes with the other groups, and raise GroupError on all of this group's ranks or on none.
-
-        A peer that dies may have answered only some ranks, which must not enter the group's next exchange
-        without the others.
-        """
-        try:
-            result = vote(argument)
-        except GroupError:
-            self._connections.agree([1])
-            raise
-        if self._connections.agree([0])[0]:
-            raise GroupError("another rank of the group could not compare the states")
-        return result
-
-    def _repair_copies(self, rank: Rank) -> None:
-        """Let the ranks of this group that differ from the majority of all ranks copy another rank's state.
-
-        A group in which all ranks differ is left to the heal that follows.
-        """
-        votes = self._connections.votes
-        own = rank.drift.held(self.digest() * rank.is_up_to_date, finite=self._state.is_finite())
-        parts = self._together(partial(votes.all_gather, timeout_s=self._timeout_s), json.dumps(own).encode())
-        held = [Held(*json.loads(part)) for part in parts]
-        first, right = votes.rank - self._group_rank, choose(held)
-        is_right = [one.digest == right for one in held[first : first + self._num_ranks]]
-        if any(is_right) and not all(is_right) and self._state.is_equal_on_ranks:
-            if own.digest != right:
-                text = (
-                    "rank %d of %s diverged from the other ranks, and copies their state; it differs in: %s"
-                )
-                logger.warning(text, self._group_rank, rank.replica_id, self.differing() or "unknown")
-            self.spread(is_right.index(True))
 
     def spread(self, source: int) -> None:
         """Copy the state of rank `source` to this group's other ranks. All ranks must call this method.
@@ -219,8 +121,8 @@ class Healer:
         assert group is not None, "the group has several ranks"
         try:
             if self._group_rank == source:
-                self._transport.publish(_IN_GROUP, state)
-            address = group.all_gather(self._transport.address.encode())[source].decode()
+                self.transport.publish(_IN_GROUP, state)
+            address = group.all_gather(self.transport.address.encode())[source].decode()
             if self._group_rank != source:
                 state = self._fetch([address], _IN_GROUP, into, progress)
             group.highest([0], timeout_s=self._timeout_s)
@@ -229,34 +131,6 @@ class Healer:
         finally:
             self.end()
         return state
-
-    def _name_hyperparameters(self, rank: Rank) -> str:
-        """If the last vote has shown a difference, log and return the hyperparameters that differed in it."""
-        votes = self._connections.votes
-        if not rank.drift.found:  # The greeting has made this flag equal on all members.
-            return ""
-        own = rank.replica_id, self._state.hyperparameters.named() if rank.is_up_to_date else {}
-        parts = votes.all_gather(json.dumps(own).encode(), timeout_s=self._timeout_s)
-        names = first_few(differences(map(json.loads, parts)))
-        if names:
-            logger.warning("the step is repeated, because the replicas' hyperparameters differ: %s", names)
-        return names
-
-    def differing(self) -> str:
-        """Return the names of the tensors and hyperparameters that last differed, or "" if none is known."""
-        return ", ".join(filter(None, [self._hyperparameters, self._state.divergence.report()]))
-
-    def _exchange_digests(self, rank: Rank, *, differ: bool = False, ahead: int = 0) -> list[int]:
-        """All-gather the groups' hashes. The states are scanned for NaN only if they are known to differ."""
-        scans = (differ or rank.drift.found) and rank.is_up_to_date
-        finite = not self._connections.agree([scans and not self._state.is_finite()])[0]
-        digest = 0
-        if self._connections.shard_table is not None:
-            digest = self.digest() * rank.is_up_to_date
-        elif rank.is_up_to_date:
-            digest = digest_of(self._connections.gather((self.digest() + ahead) % WRAP))
-        own = rank.holding(digest, finite=finite, place=self.place())
-        return self._connections.votes.highest(own, timeout_s=self._timeout_s)
 
     @rare_collections()
     def heal(
@@ -273,7 +147,7 @@ class Healer:
             ConfigError: the state cannot be sent, and no member has trained yet.
         """
         try:
-            healed, failure = self.exchange(plan, records, rank)
+            healed, failure = self.exchange(plan, records, rank, features)
             if isinstance(failure, UnsupportedState) and plan.version.step == 0:
                 raise ConfigError(
                     f"`state_dict` returns a value that cannot be sent to a joining replica: {failure}"
@@ -283,12 +157,11 @@ class Healer:
             if failure is None or (plan.heals and not forwarders(routes_of(plan, records))):
                 # The others must learn of a failure, and a source must not train while its tensors are being
                 # read.
-                votes, shared = self._connections.votes, SharedVote(features, Feature.heal_ballot)
+                shared = SharedVote(feature.heal_ballot() for feature in features)
                 told = [int(failure is not None), *shared.numbers]
                 with self._connections.script_waits():  # a failed transfer may abort NCCL at once (H8)
-                    failures, *reduced = votes.highest(told, timeout_s=self._timeout_s)
-                for feature, part in shared.split(reduced):
-                    feature.read_heal_ballot(part)
+                    failures, *reduced = self._connections.votes.highest(told, timeout_s=self._timeout_s)
+                shared.read(reduced)
         finally:
             self._received = None
             with self._connections.script_waits():
@@ -312,25 +185,26 @@ class Healer:
         return {memory_of(one) for one in plain_tensors(tensors)}.issubset(verified)
 
     def exchange(
-        self, plan: Plan, records: Mapping[str, Record], rank: Rank
+        self, plan: Plan, records: Mapping[str, Record], rank: Rank, features: Iterable[Feature] = ()
     ) -> tuple[Progress | None, Exception | None]:
         """Do this rank's part of a state transfer.
 
         An up-to-date rank makes its state available for download. A rank that is behind downloads and loads
         the state. Return a pair: the download's statistics or None, and the error or None.
         """
+        self.has_loaded = False
         routes = routes_of(plan, records)
         forwarding = forwarders(routes)
         depth = routes[rank.replica_id].depth if plan.heals else -1
         name, served_as = _transfer_name(plan, depth), _transfer_name(plan, depth + 1)
         heals = plan.heals
-        report = TransferReport(f"healing to version {plan.version}", self.show_progress)
+        report = TransferReport(f"healing to version {plan.version}", self._show_progress)
         state: object = None
         received: object = None
         failure: Exception | None = None
         is_rebuild = 0
         try:
-            if heals and self.settle(plan.version):
+            if heals and any(feature.catch_up(plan.version) for feature in features):
                 rank.end_heal()
                 if not forwarding:
                     return None, None
@@ -343,7 +217,7 @@ class Healer:
                     self._connections.begin_forming()
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
-            self._begin(plan.quorum_id, name)
+            self.begin(plan.quorum_id, name)
             if not heals:
                 self._serve(served_as, self._state.for_joiner(state))
             elif self.downloads:
@@ -375,9 +249,9 @@ class Healer:
             self._state.load(received, is_rebuild=bool(is_rebuild), own=state)
         except Exception as error:
             return None, error
-        self._received = received if isinstance(self._transport, HTTPTransport) else None
+        self._received = received if isinstance(self.transport, HTTPTransport) else None
         rank.end_heal(lacks_moments=self._state.objects.moments is not None)
-        self.on_healed()
+        self.has_loaded = True
         return report.last, None
 
     @property
@@ -387,10 +261,10 @@ class Healer:
 
     def _serve(self, name: str, state: object, *, forwards: bool = False) -> None:
         """Publish this rank's state or, with `forwards`, the whole state that it has just received (I5)."""
-        transport = self._transport
+        transport = self.transport
         options = (
             {"snapshot": True}
-            if self._others_failed and self._state.beside_training and self.can_lend
+            if self._others_failed and self._state.beside_training and isinstance(transport, HTTPTransport)
             else {}
         )
         if forwards and isinstance(transport, HTTPTransport):
@@ -408,6 +282,11 @@ class Healer:
             self.end()
 
     @property
+    def receives_once(self) -> bool:
+        """Whether the group's first rank downloads for all ranks, and then calls `pass_on`."""
+        return self._state.is_received_once
+
+    @property
     def downloads(self) -> bool:
         """Whether this rank downloads from other groups. Of ranks with equal states, only the first does."""
         return self._group_rank == 0 or not self._state.is_received_once
@@ -422,7 +301,7 @@ class Healer:
         peers = (SourceError, TransportAborted, TransportTimeout, GroupError)
         return isinstance(error, HealError) and cause is not None and not isinstance(cause, peers)
 
-    def _begin(self, quorum_id: int, name: str) -> None:
+    def begin(self, quorum_id: int, name: str) -> None:
         """Record the transfer's name, so that `abort` can cancel the transfer.
 
         Raise `TransportAborted` if the quorum `quorum_id` was already aborted.
@@ -436,12 +315,12 @@ class Healer:
         """Stop offering the training state to other replicas for download."""
         with self._lock:
             self._name = ""
-        if isinstance(self._transport, HTTPTransport):
-            self._transport.withdraw(keep=False)  # all have healed, or will in another quorum
+        if isinstance(self.transport, HTTPTransport):
+            self.transport.withdraw(keep=False)  # all have healed, or will in another quorum
         else:
-            self._transport.withdraw()
-        if isinstance(self._transport, DistributedTransport):
-            self._transport.configure(None)
+            self.transport.withdraw()
+        if isinstance(self.transport, DistributedTransport):
+            self.transport.configure(None)
 
     def abort(self, quorum_id: int) -> None:
         """Cancel the state download that belongs to the quorum `quorum_id`, because that quorum has ended.
@@ -452,69 +331,7 @@ class Healer:
             self._over = max(self._over, quorum_id)
             name = self._name
         if name:
-            self._transport.abort(name)
-
-    # -- the script's own state in local training ------------------------------------------------------
-
-    @contextmanager
-    def lending(self, quorum_id: int) -> Iterator[None]:
-        """Mark the `with` block in which joining replicas may download a copy of the script's state.
-
-        `lend` publishes the copy only inside this block. The copy is withdrawn when the block ends.
-        """
-        self._lends_in = quorum_id
-        try:
-            yield
-        finally:
-            with self._lends:
-                self._lends_in = 0
-                self._transport.withdraw()
-
-    def lend(self, quorum_id: int, save: Save) -> None:
-        """Publish a copy of the result of `save`, for joining replicas to download with `borrow`.
-
-        This runs on the training thread. An error is published instead, and ends only the joining replicas.
-        """
-        name, transport = f"{quorum_id}.inner", self._transport
-        try:
-            state = save()  # It may run collectives, so all ranks call it even if the quorum has ended (H5).
-            with self._lends:
-                if self._lends_in != quorum_id:  # the borrowers are no longer waiting
-                    return
-                if isinstance(transport, HTTPTransport):
-                    transport.publish(name, state, snapshot=True)
-                else:
-                    transport.publish(name, deep_copy(map_tensors(state, torch.Tensor.detach)))
-        except Exception as error:
-            logger.warning("could not send the script's `state_dict`, so a replica cannot join: %r", error)
-            with self._lends, suppress(TransportError):  # this process may be about to exit
-                if self._lends_in == quorum_id:
-                    transport.publish(name, {"error": scrub(repr(error))})
-
-    def borrow(self, quorum_id: int, source: Record, into: Examples) -> dict[str, Any]:
-        """Download what the replica `source` has published with `lend`. Then call `share_borrowed`."""
-        name = f"{quorum_id}.inner"
-        found: Any = {"state": None}
-        try:
-            self._begin(quorum_id, name)
-            if self.downloads:
-                address = source.transports[self._group_rank]
-                own = into if self.can_lend else into.state
-                found = self._transport.fetch([address], name, own, deadline_s=self._timeout_s)
-        finally:
-            self.end()
-        return dict(found)
-
-    def share_borrowed(self, found: dict[str, Any], into: Examples) -> Any:
-        """Return the result of `borrow`, which the group's first rank may have downloaded for all ranks."""
-        if not self._state.is_received_once:
-            return found
-        return self.pass_on(0, found, into=into if self.can_lend else into.state)
-
-    @property
-    def can_lend(self) -> bool:
-        """Whether the transport is ftkit's, which can copy a state itself and can create DTensors."""
-        return isinstance(self._transport, HTTPTransport)
+            self.transport.abort(name)
 
     def _use_group(self, quorum_id: int) -> None:
         """Make the transport send the state over the quorum's process group, if it can.
@@ -523,7 +340,7 @@ class Healer:
         LocalSGD and DiLoCo never transfer state this way. They do not compare such hashes, and the script may
         change the tensors during the transfer.
         """
-        if not isinstance(self._transport, DistributedTransport) or self._state.beside_training:
+        if not isinstance(self.transport, DistributedTransport) or self._state.beside_training:
             return
         try:
             data = self._connections.formed()
@@ -543,7 +360,7 @@ class Healer:
             timeout_s=data.timeout_s,
             device=data.device if isinstance(data, ProcessGroupNCCL) else None,
         )
-        self._transport.configure(group)
+        self.transport.configure(group)
 
     def _receive(
         self,
@@ -558,7 +375,7 @@ class Healer:
         own = records[rank.replica_id].sharding
         sources = route.sources
         healing = [records[r].transports[self._group_rank] for r in route.siblings]
-        transport = self._transport
+        transport = self.transport
         rank.begin_heal()
         if records[sources[0]].sharding == own:
             addresses = [records[r].transports[self._group_rank] for r in sources]
@@ -582,7 +399,7 @@ class Healer:
         joiners: Sequence[str] = (),
     ) -> object:
         fetch = partial(
-            self._transport.fetch,
+            self.transport.fetch,
             addresses,
             name,
             deadline_s=self._timeout_s,
@@ -597,13 +414,8 @@ class Healer:
                 "tensors and passed to `load_state_dict`: %s",
                 error,
             )
-            is_ours = isinstance(self._transport, HTTPTransport)
+            is_ours = isinstance(self.transport, HTTPTransport)
             return fetch(Examples(self._state.trained(), into) if is_ours else None)
-
-
-def _differ(numbers: Sequence[int]) -> bool:
-    """Return whether the all-reduced result of `Rank.holding` has different digests."""
-    return len(set(numbers[::3]) - {0}) > 1
 
 
 def _transfer_name(plan: Plan, depth: int) -> str:

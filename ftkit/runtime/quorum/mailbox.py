@@ -36,14 +36,6 @@ class Mailbox:
     """
 
     def __init__(self) -> None:
-        # The interested components set these callbacks, which run immediately on the reader thread.
-        self.on_abort: Callable[[ev.AbortWork], None] = lambda message: None
-        self.on_leave: Callable[[str], None] = lambda why: None
-        self.on_offer: Callable[[ev.Offer], bool] = lambda offer: False
-        """A callback that runs when the keeper announces a new set of replicas (an offer).
-
-        It returns True if it has handled the offer. The offer is then removed from the mailbox.
-        """
         self._changed = threading.Condition()
         self.offer: ev.Offer | None = None
         self.offered = 0
@@ -88,7 +80,7 @@ class Mailbox:
         """
 
     def deliver(self, message: msg.ToRank) -> None:
-        """Store one message from the keeper, and run its callback."""
+        """Store one message from the keeper."""
         with self._changed:
             if isinstance(message, ev.Offer):
                 self.offer, self.offered = message, max(self.offered, message.quorum.id)
@@ -123,16 +115,14 @@ class Mailbox:
                 self._end(error)
             elif isinstance(message, msg.Gone):
                 self.gone = True
-            self._changed.notify_all()
-        if isinstance(message, ev.Offer) and self.on_offer(message):
-            with self._changed:
-                self.offer = None if self.offer is message else self.offer
-        elif isinstance(message, ev.AbortWork):
-            if message.graceful:
+            elif isinstance(message, ev.AbortWork) and message.graceful:
                 self.graceful_end = message.quorum_id
-            self.on_abort(message)
-        elif isinstance(message, ev.Leave):
-            self.on_leave(message.what)
+            self._changed.notify_all()
+
+    def drop_offer(self, offer: ev.Offer) -> None:
+        """Remove an offer that has been handled, unless a newer one has replaced it."""
+        with self._changed:
+            self.offer = None if self.offer is offer else self.offer
 
     def fail(self, error: Exception) -> None:
         """Record that the keeper is gone and cannot be restarted."""

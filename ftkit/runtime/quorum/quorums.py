@@ -1,7 +1,7 @@
-"""Move a rank from one quorum to the next: request a quorum, connect to its members, heal, or leave.
+"""Move a rank from one quorum to the next: request a quorum, connect to its members, and heal.
 
 The state machine `Rank` makes all decisions, and this module carries them out on the calling thread. This
-module does not handle gradients or commit votes.
+module does not handle gradients or commit votes, and `departure.py` leaves the job.
 """
 
 from __future__ import annotations
@@ -11,70 +11,50 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 
 from ftkit.config import Settings
-from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
-from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
 from ftkit.core.protocol import PROTOCOL, name_version
-from ftkit.core.rank import FINISHED, ITERATION_S, Fault, Phase
+from ftkit.core.rank import Phase
 from ftkit.core.role import RoleEvent
 from ftkit.core.status import GroupStatus
 from ftkit.errors import (
     Aborted,
-    AlreadyFinished,
     GroupError,
     HealError,
     JobMismatch,
-    Left,
     QuorumTimeout,
-    ReplicaSick,
     StateDiffers,
-    StepFailed,
-    StorageError,
 )
 from ftkit.groups.reach import unreachable
 from ftkit.groups.store import host_of
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.hangs import patience_s
-from ftkit.keeper.messages import Note
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
 from ftkit.runtime.activity.waits import Waits
-from ftkit.runtime.exit_code import kind_of_own_exception
-from ftkit.runtime.feature import Feature, Features
+from ftkit.runtime.feature import Feature, Features, SaveStatus
+from ftkit.runtime.quorum.comparison import Comparer
 from ftkit.runtime.quorum.connections import Connections, first_line
+from ftkit.runtime.quorum.departure import PREPARE_S, Departure
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.locked_rank import LockedRank
 from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.quorum.rank_log import RankLog
 from ftkit.runtime.telemetry import Timeline
-from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
-
-LAST_WORD_S = 2.0
-"""The timeout in seconds for two short waits that occur when a process exits.
-
-When another rank closes its connections, this rank waits for the keeper to report why. At shutdown,
-the replicas wait for each other, so that all of them receive the last commit vote.
-"""
 
 SAVE_S = 2.0
 """How many seconds the remaining replicas get to regroup when a replica dies during a step.
 
 After that, they abandon the step. The limit is long enough to regroup after an etcd lease has expired, and
 short enough not to delay training much. It does not apply between steps.
-"""
-
-PREPARE_S = 10.0
-"""How many more seconds a leaving replica keeps training while the others prepare their next process group.
-
-The limit leaves time to exit within the 30 s that schedulers usually allow after SIGTERM.
 """
 
 LOOK_AROUND_S = 1.0
@@ -91,7 +71,7 @@ class Quorums:
     """Handles changes in the set of replicas that train together, for one rank.
 
     Such a set is called a quorum. This class asks for a new quorum and connects to its members. It also runs
-    the state transfer to outdated replicas, and leaves the job.
+    the state transfer to outdated replicas.
     """
 
     def __init__(
@@ -102,6 +82,8 @@ class Quorums:
         mailbox: Mailbox,
         connections: Connections,
         healer: Healer,
+        comparer: Comparer,
+        progress: ProgressReporter,
         timeline: Timeline,
     ) -> None:
         self.settings = settings
@@ -118,15 +100,18 @@ class Quorums:
         self.mailbox = mailbox
         self.connections = connections
         self.healer = healer
+        self.comparer = comparer
         self.features = Features()
         """The features that take part in quorums and steps, in the order in which they are called."""
-        self.progress = ProgressReporter()
+        self.progress = progress
         self.timer = StepTimer()
         self._quorum_timeout_s = settings.quorum_timeout
         self._salvage_wait_s = 0.0
-        self._handover_ends_at = math.inf
-        self._timeline = timeline
-        self.digest = healer.digest
+        self.log = log = RankLog(self.rank, timeline, keeper.send, settings.group_rank)
+        self.record, self.log_event = log.record, log.log_event
+        self.departure = Departure(
+            settings, self.rank, keeper.send, mailbox, connections, self.features, progress, log
+        )
         self.driving = threading.RLock()
         """The lock for advancing the `Rank` state machine during a step.
 
@@ -154,24 +139,15 @@ class Quorums:
         """The revision of the protocol in this rank's latest quorum; see `core/protocol.py`."""
         self._holder_seen_at = -math.inf
         self._prepared_id = 0
-        """The id of the newest planned quorum for which all features have run `before_entering`."""
+        """The id of the newest planned quorum for which `_meet_ahead` has done its work."""
         self._reported_quorum = 0
         """The id of the last quorum that `report_entered` has reported to the keeper."""
         self.error: Exception | None = None
         """The error of the last quorum that failed."""
         self.waits = Waits()
         self.waits.sources.append(connections.waiting_since)
-        self.finished = False
-        """Whether training has reached its end."""
-        self.was_asked = False
-        """Whether an operator or a signal has told this rank to leave."""
-        self.on_left: Callable[[], None] = lambda: None
-        """Runs when this rank has left on request. It may raise an exception in place of `Left`."""
-        self.around_heal: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Returns the context of each heal, which may leave a part of the state for a later transfer."""
-        self._has_discarded = False
-        mailbox.on_offer = self._offered
-        healer.show_progress = self.progress.transfer
+        self._may_owe = False
+        """Whether a feature may have work from the latest rendezvous left, so that `is_owed` must ask."""
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replicas that this rank last connected to, in rank order."""
@@ -233,14 +209,8 @@ class Quorums:
 
         `asked` means that an operator or a signal told the group to leave before its training had ended.
         """
-        self.was_asked = self.was_asked or asked
-        with self.rank.lock:
-            if self.rank.leaving:
-                return
-            self.rank.leave(why, time.monotonic())
-        self._keeper.send(ev.Leaving(asked))
-        self.mailbox.wake()
-        if self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
+        is_first = self.departure.announce(why, asked=asked)
+        if is_first and self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
             self.abort_collectives()
 
     def note_holder(self) -> None:
@@ -251,24 +221,24 @@ class Quorums:
         """Test these peers' addresses before the next request for a quorum, because a host answers late."""
         self._doubted = addresses
 
-    def _offered(self, offer: ev.Offer) -> bool:
+    def follow(self, offer: ev.Offer) -> None:
         """Handle the announcement of the next set of replicas while the current set is still training.
 
-        If this replica is in the new set, start connecting in the background. Return whether the announcement
-        was accepted.
+        If this replica is in the new set, start connecting in the background. An announcement that is not
+        accepted stays in the mailbox.
         """
         if not self._take(offer, follows=True):
-            return False
+            return
         self.record("closing")
         if offer.quorum.entry(self.settings.replica_id) is not None:
             self.connections.beside(lambda: self._meet_ahead(offer))
-        return True
+        self.mailbox.drop_offer(offer)
 
     def _meet_ahead(self, offer: ev.Offer) -> None:
         try:
             self.connections.meet_ahead(offer.quorum, offer.records)
-            for feature in self.features:
-                feature.before_entering(offer.quorum)
+            if len(self.members()) > 1 and not self.rank.must_meet(offer.quorum):
+                self.comparer.hash_ahead(offer.quorum.id)
             self._prepared_id = max(self._prepared_id, offer.quorum.id)
             self.mailbox.wake()
         except GroupError as error:
@@ -316,13 +286,13 @@ class Quorums:
             ):
                 continue
             if rank.phase is Phase.OUT:
-                self._stop_if_given_up(in_step=until is not None)
+                self.departure.stop_if_given_up(
+                    self.error, self.comparer.differing, in_step=until is not None
+                )
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
-                with self.timer.spend(Use.QUORUM), ExitStack() as contexts:
-                    for feature in self.features:
-                        contexts.enter_context(feature.during_request(in_step=until is not None))
+                with self.timer.spend(Use.QUORUM), self.features.during(Phase.OUT, in_step=until is not None):
                     self._ask(until)
                 if until is not None:
                     self._salvage_wait_s += time.monotonic() - began
@@ -333,10 +303,11 @@ class Quorums:
             elif rank.phase is Phase.HEALING and until is None:
                 self._heal()
             elif rank.phase is Phase.LEAVING and until is None:
-                self._leave_job()
+                self.departure.leave_job()
             elif until is not None or not rank.loop.is_ahead:
                 break
         if until is None:
+            self._may_owe = self.is_owed
             self.progress.return_to_script()
 
     @contextmanager
@@ -360,7 +331,7 @@ class Quorums:
     @property
     def is_owed(self) -> bool:
         """Whether a feature must prepare the quorum before the members run any other collective."""
-        return any(feature.is_owed() for feature in self.features.using(Feature.is_owed))
+        return self._may_owe and self.features.any_has(SaveStatus.OWED)
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -370,11 +341,11 @@ class Quorums:
         """
         now, rank = time.monotonic(), self.rank
         # The status uses the time only to decide whether a leaving replica has waited long enough.
-        leaving_clock = now - PREPARE_S if self._peers_prepare else now
+        leaving_clock = now - PREPARE_S if self.departure.peers_prepare else now
         try:
             numbers = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
         except GroupError as error:
-            self.end_with_group(error)
+            self.departure.end_with_group(error)
         with self.rank.lock:
             before = rank.quorum
             rank.apply_group_status(numbers, now)
@@ -382,32 +353,6 @@ class Quorums:
             self.connections.abort(rank.failed)
             self.connections.drop_ahead(rank.failed)
         return bool(unpack(GroupStatus, numbers).is_over)
-
-    @property
-    def _peers_prepare(self) -> bool:
-        """Whether this replica is leaving while the others may still be creating their next group."""
-        following = self.rank.following
-        is_excluded = following is not None and following.entry(self.rank.replica_id) is None
-        return is_excluded and self.connections.prepares and time.monotonic() < self._handover_ends_at
-
-    def limit_handover(self, left_s: float) -> None:
-        """Wait for the peers' next group for at most `left_s` from now, because a deadline follows."""
-        self._handover_ends_at = time.monotonic() + left_s
-
-    def end_with_group(self, error: GroupError) -> None:
-        """Stop this rank because another rank of its group has exited.
-
-        Raises:
-            FtkitError: the other rank has failed. The message has the cause if the keeper reported one.
-            Left: the group was asked to leave.
-        """
-        mailbox = self.mailbox
-        mailbox.wait(lambda: mailbox.fatal or mailbox.leave is not None or mailbox.gone, LAST_WORD_S)
-        if mailbox.fatal is None and mailbox.leave is not None:
-            self.rank.leave(mailbox.leave, time.monotonic())
-            self._leave_job()
-        mailbox.check()
-        raise StepFailed(f"a rank of this group has stopped: {error}") from error
 
     # -- the phases --------------------------------------------------------------------------------------
 
@@ -471,7 +416,7 @@ class Quorums:
         if unreached:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
-        unsaved = any(feature.is_unsaved for feature in self.features)
+        unsaved = self.features.any_has(SaveStatus.UNSAVED)
         self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
         return unreached
 
@@ -517,6 +462,7 @@ class Quorums:
             self.connections.close_previous()
             rank.met(greetings[len(more) :])
             self.quorum, self._unmet, self.unreached = quorum, {}, ()
+            self._may_owe = True
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
                 greetings = greetings[len(part) :]
@@ -542,7 +488,7 @@ class Quorums:
                 )
                 if self.rank.trains_since is not None:  # This replica may hold the only copy of the state.
                     raise GroupError(why)
-                self.give_up(JobMismatch, why)
+                self.departure.give_up(JobMismatch, why)
                 raise JobMismatch(why)
         if offer.revision != self.revision and not self.settings.group_rank:
             text = "quorum %d uses revision %d of the protocol, the newest that all its members have"
@@ -562,31 +508,16 @@ class Quorums:
         rank, own = self.rank, self.settings.replica_id
         self.progress.mark(StepPhase.HEALING)
         with self.waiting():
-            numbers = self.healer.compare(rank)
+            numbers = self.comparer.compare(rank)
             plan = rank.compared(numbers)
-            if plan.drifted:
-                names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
-                tensors = self.healer.differing() or "unknown"
-                text = "%s diverged from %s at version %s; tensors that differ: %s"
-                logger.warning(AboutResult(text), names, others, plan.version, tensors)
-                self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
-                if own == plan.sources[0] and self.settings.group_rank == 0:
-                    self.log_event("diverged", text % (names, others, plan.version, tensors))
-            digests = dict(zip(self.members(), numbers[::3], strict=True))
-            if elsewhere := [name for name in plan.healing if digests[name] and name not in plan.drifted]:
-                text = (
-                    f"the state of {', '.join(elsewhere)} is replaced with that of {plan.sources[0]} at "
-                    f"version {plan.version}. Their scripts are at other places in the loop, so the cause is "
-                    f"an edit between two epochs or a divergence, in: {self.healer.differing() or 'unknown'}"
-                )
-                logger.warning("%s", text)
-                if own == plan.sources[0] and self.settings.group_rank == 0:
-                    self.log_event("diverged", text)
+            self.log.compared(
+                plan, dict(zip(self.members(), numbers[::3], strict=True)), self.comparer.differing
+            )
             if own in plan.drifted:
                 self.progress.drifted(plan.version)
         if rank.drift.own_again:
-            self.give_up(StateDiffers, "its state differed from the others' twice in a row")
-            raise StateDiffers(own, self.healer.differing())
+            self.departure.give_up(StateDiffers, "its state differed from the others' twice in a row")
+            raise StateDiffers(own, self.comparer.differing())
 
     def _heal(self) -> None:
         """Send the state to the members that are behind, or receive it."""
@@ -598,44 +529,17 @@ class Quorums:
             self.record("healing", sources=list(plan.sources))
         with self.waiting():
             try:
-                with self.around_heal():
+                with self.features.during(Phase.HEALING):
                     healed = self.healer.heal(plan, self.offers[quorum.id].records, rank, self.features)
             except JobMismatch as error:
-                self.give_up(JobMismatch, first_line(error))
+                self.departure.give_up(JobMismatch, first_line(error))
                 raise
             rank.healed()
             if quorum.after:  # Further joiners can connect during the first step.
                 self._keeper.send(ev.Entered(quorum.id, healed_to=plan.version))
             if healed is not None:
-                kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
-                num = healed.bytes_done - kept
-                self.progress.healed(num, rank.held)
-                over_group = healed.bytes_over_group
-                own = self.offers[quorum.id].records[self.settings.replica_id].transports
-                shared = sum(source.bytes_received for source in healed.sources if source.address in own)
-                names = "its own group" if shared else names
-                ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_group": shared}
-                self.record("healed", bytes=num, **ways, seconds=seconds)
-                rate = num / max(seconds, 1e-9) / 1e9
-                text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
-                names += " over the process group" if over_group else ""
-                present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
-                level = logging.DEBUG if self.settings.group_rank else logging.INFO
-                logger.log(level, text, plan.version, num / 1e6, seconds, rate, names, present)
-
-    def warn_of_discarded_step(self) -> None:
-        """Warn, once, that this replica's latest steps are discarded.
-
-        That happens if the script keeps stepping after another replica has finished the job.
-        """
-        if self.rank.holds_result and not self._has_discarded:
-            self._has_discarded = True
-            logger.warning(
-                "another replica has finished the job, so the steps of this replica after step %d are "
-                "discarded. This can happen if a replica joins in the middle of an inner loop, and starts "
-                "that loop at 0. Count with ftkit's epochs() or steps() instead of range()",
-                self.rank.version.step,
-            )
+                self.progress.healed(healed.bytes_done - healed.bytes_kept, rank.held)
+                self.log.healed(plan, healed, self.offers[quorum.id].records[self.settings.replica_id])
 
     def report_entered(self) -> bool:
         """Tell the keeper that all replicas now have the same version of the training state.
@@ -648,112 +552,6 @@ class Quorums:
         self._reported_quorum = quorum.id
         self._keeper.send(ev.Entered(quorum.id, self.rank.version))
         return True
-
-    # -- the end -----------------------------------------------------------------------------------------
-
-    def _stop_if_given_up(self, *, in_step: bool) -> None:
-        """Exit together with the group's other ranks if one of them has given up, but not within a step."""
-        rank, own = self.rank, self.settings.replica_id
-        try:
-            fault = Fault(*self.connections.agree([rank.fault]))
-        except GroupError as error:
-            self.end_with_group(error)
-        if fault is Fault.NONE:
-            return
-        rank.give_up(fault, f"another rank of the group has given up: {rank.failed}")
-        rank.give_step_up()
-        if in_step:
-            return
-        if fault is Fault.FAILS:  # The peers may give up too, so the last committed state must be saved.
-            self._keeper.send(ev.Leaving(False))
-            for feature in self.features:
-                feature.before_exit(ended=False)
-        errors = {Fault.SICK: ReplicaSick, Fault.DISAGREES: StateDiffers, Fault.FAILS: StepFailed}
-        self.give_up(errors[fault], rank.gave_up)
-        if fault is Fault.SICK:
-            raise ReplicaSick(f"{rank.gave_up}. Test the devices of {own} before you restart it there")
-        if fault is Fault.DISAGREES:
-            raise StateDiffers(own, self.healer.differing(), why=rank.gave_up)
-        raise StepFailed(f"{own}: {rank.gave_up} (max_retries={self.settings.max_retries})") from self.error
-
-    def _leave_job(self) -> None:
-        """Leave the job gracefully, and stop training in this process."""
-        why = self.rank.leaving
-        if self.rank.loop.place and why != FINISHED and not self.finished:
-            logger.warning(
-                "%s leaves after update %d of an iteration that may have more. A leaving replica gets at "
-                "most %g s to complete its iteration. A job that resumes from this step repeats the "
-                "iteration, but skips its rest if it has no savepoint",
-                self.settings.replica_id,
-                self.rank.loop.place,
-                ITERATION_S,
-            )
-        for feature in self.features if why != FINISHED else ():
-            feature.before_exit(ended=self.finished)
-        self.say_goodbye(planned=self.rank.planned, finished=self.finished)
-        if why == FINISHED:
-            logger.warning(
-                "nothing is left to do: the others have finished training job %r. To train again, "
-                "give all members a new run_id (FTKIT_RUN_ID) or another job name",
-                self.settings.job,
-            )
-            raise AlreadyFinished(0)
-        logger.info("left the job at step %d: %s", self.rank.version.step, why)
-        self.on_left()
-        raise Left(f"left the job gracefully ({why})")
-
-    def give_up(self, error: type[Exception], why: str) -> None:
-        """Tell the keeper that this replica is about to raise `error`. All ranks do so, so none is named."""
-        kind = kind_of_own_exception(error.__name__, why)
-        is_known = kind in (Kind.SICK, Kind.HARDWARE) or error is StorageError
-        failure = Failure(kind if is_known else Kind.GAVE_UP, error=error.__name__)
-        self.say_goodbye(how=f"gave up: {why}", failure=failure)
-
-    def say_goodbye(
-        self,
-        *,
-        planned: bool = False,
-        how: str = "left",
-        failure: Failure | None = None,
-        finished: bool = False,
-        reached_end: bool = False,
-    ) -> None:
-        """Tell the keeper that this replica exits on purpose. Wait until etcd has recorded that.
-
-        `finished` means that training is complete. A replica that restarts later then has nothing left to do.
-        `reached_end` only keeps such a replica from training again from step 0. Neither is recorded unless
-        the final state is stored (invariant C5).
-        """
-        if any(feature.lacks_result for feature in self.features):
-            finished = reached_end = False
-        self.progress.mark(StepPhase.LEAVING)
-        self.record("left")
-        self.features.call(Feature.before_goodbye)
-        version, since = self.rank.held, self.rank.trains_since or 0
-        self._keeper.send(
-            ev.Goodbye(
-                how=how,
-                failure=failure or Failure(Kind.LEFT),
-                version=version,
-                planned=planned,
-                finished=finished,
-                reached_end=reached_end,
-                trains_since=since,
-            )
-        )
-        self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
-
-    def record(self, kind: str, **detail: object) -> None:
-        """Add an event to the timeline, labeled with the current quorum id and step."""
-        quorum = self.rank.quorum
-        self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
-
-    def log_event(self, kind: str, text: str, replica: str = "") -> None:
-        """Add an event to the job's log, for `ftkit report`. One rank of one replica should call this.
-
-        The report lists the kind `skipped` as skipped data, and `sick` as a fault of `replica`.
-        """
-        self._keeper.send(Note(time.time(), kind, scrub(text), self.rank.version.step, replica))
 
     def fence(self) -> str | None:
         """Return the reason why this replica must not commit a step, or None if it may commit.

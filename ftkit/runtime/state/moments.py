@@ -69,10 +69,7 @@ class Moments:
         self._in_callback = in_callback
         self.tensors: dict[str, torch.Tensor] = {}
         """The moments by name. Each name is also the tensor's placeholder."""
-        self.on_use: Callable[[], None] = lambda: None
-        """Runs before a hidden state is read."""
-        self.on_reveal: Callable[[], None] = lambda: None
-        """Runs when the states have become visible again, before the script can change them."""
+        self._on_reveal: list[Callable[[], object]] = []
         self.is_left_out = False
         """Whether ftkit is saving or loading the state with placeholders; see `StateObjects.without`."""
         self.has_loaded = self._is_in_owner = False
@@ -142,19 +139,19 @@ class Moments:
 
     # -- hiding the states -------------------------------------------------------------------------------
 
-    def hide(self) -> None:
+    def hide(self, on_use: Callable[[], object]) -> None:
         """Call `on_use` before anything reads an optimizer's `state`, until `reveal` is called."""
         with _hiding:
             setattr(Optimizer, "state", _HiddenState())  # noqa: B010
             for optimizer in self.optimizers.values():
                 _hidden.add(id(optimizer))
-                vars(optimizer)[_READ] = partial(self._read, optimizer)
+                vars(optimizer)[_READ] = partial(self._read, optimizer, on_use)
                 self._states[optimizer] = vars(optimizer).pop("state")
 
-    def _read(self, optimizer: Optimizer) -> object:
+    def _read(self, optimizer: Optimizer, on_use: Callable[[], object]) -> object:
         state = self._states[optimizer]
         if self.are_values_needed:
-            self.on_use()
+            on_use()
         return state
 
     def reveal(self) -> None:
@@ -167,7 +164,17 @@ class Moments:
                 _hidden.remove(id(optimizer))
             if states and not _hidden:
                 delattr(Optimizer, "state")
-        self.on_reveal()
+        for callback in self._on_reveal:
+            callback()
+
+    @contextmanager
+    def when_revealed(self, callback: Callable[[], object]) -> Iterator[None]:
+        """Call `callback` if the states become visible within the block, before they can change."""
+        self._on_reveal = [callback]
+        try:
+            yield
+        finally:
+            self._on_reveal = []
 
 
 def _count_references(attributes: Mapping[str, Any]) -> list[int]:

@@ -9,8 +9,8 @@ import hashlib
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from types import MethodType
 from typing import Any
 
@@ -78,7 +78,9 @@ class StateRegistry:
     function and a load function.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_only_group: Callable[[], bool] = bool) -> None:
+        """`is_only_group` returns whether the job is planned as one group and has no other."""
+        self.is_only_group = is_only_group
         self._parts: dict[str, tuple[Load, Save]] = {}
         self.objects = StateObjects()
         """The objects that the script has passed as `state=` or to `register_state`."""
@@ -118,15 +120,10 @@ class StateRegistry:
         self.rewind = Rewind(self.script_parts, self._of_trained_models)
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
-        self.compared_in_slices: Callable[[], list[torch.Tensor]] = list
-        """A function that returns the parameters that the next digest omits; see `FrozenSums`."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.has_warned_of_schedule = False
-        self.drawn_by_heads: Container[str] = ()
-        """The names of the generators from which the epochs' heads draw. A heal moves those to its epoch."""
-        self.postpones_save: Callable[[], bool] = lambda: False
-        """Returns whether a framework could not resume from the state as it is now."""
+        self._postponing: list[Callable[[], bool]] = []
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
         self._around_save: list[Context] = []
@@ -136,8 +133,6 @@ class StateRegistry:
         """The contexts in which the parts are loaded."""
         self.after_load: list[Callable[[], None]] = []
         """The callbacks that run when all parts of a received state are loaded."""
-        self.replaying: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Marks a block in which a loader repeats its random draws from before a checkpoint."""
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part of the training state."""
         self.received = False
@@ -149,8 +144,6 @@ class StateRegistry:
         """Whether the ranks of this group hold copies of the model."""
         self.is_equal_on_ranks = False
         """Whether all ranks of this group hold the same trained state, so that it is stored once."""
-        self.is_only_group: Callable[[], bool] = bool
-        """Returns whether the job is planned as this one group and has no other, as under torchrun."""
         self.wrapped_models: list[torch.nn.Module] = []
         """The models that a wrapper had declared when this rank joined the job."""
         self._wrapped_optimizers: list[torch.optim.Optimizer] = []
@@ -375,7 +368,11 @@ class StateRegistry:
 
     def postpone_saves_while(self, condition: Callable[[], bool]) -> None:
         """Make `save_checkpoint` wait for the next step while `condition()` holds."""
-        self.postpones_save = condition
+        self._postponing = [condition]
+
+    def postpones_save(self) -> bool:
+        """Return whether a framework could not resume from the state as it is now."""
+        return any(condition() for condition in self._postponing)
 
     def acknowledge(self) -> None:
         """Clear `received`, because the features are about to learn of the load."""
@@ -487,9 +484,9 @@ class StateRegistry:
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
     @rare_collections()
-    def digest(self) -> int:
-        """Return a hash of all declared state that must be equal on all replicas."""
-        exempt = self.uncompared().union(self.compared_in_slices())
+    def digest(self, omitted: Iterable[torch.Tensor] = ()) -> int:
+        """Return a hash of all declared state that must be equal on all replicas, without `omitted`."""
+        exempt = self.uncompared().union(omitted)
         return digest(self.stored_parameters(), self._optimizers, exempt)
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:

@@ -42,7 +42,6 @@ class Rewind:
     ) -> None:
         """`save` returns the parts of the state that the script may change."""
         self._save, self._trained = save, trained
-        self.before_mark: Callable[[], None] = lambda: None
         self._changing: set[object] = set()
         """The places of the large tensors that earlier tails have changed."""
         self.clear()
@@ -53,15 +52,17 @@ class Rewind:
         self._copies: dict[object, tuple[torch.Tensor, torch.Tensor]] = {}
         """Each copied tensor by its place, with the copy. Holding it keeps that place from being reused."""
         self._sketches: dict[object, tuple[torch.Tensor, torch.Tensor]] = {}
-        self.is_repeated: Callable[[], bool] = lambda: False
-        """Returns whether a replica that received the state now would continue from the mark."""
+        self._is_repeated: Callable[[], bool] = bool
         self.is_interrupted = False
         """Whether this replica saves during a validation, or has done so since the mark."""
+
+    def is_repeated(self) -> bool:
+        """Return whether a replica that received the state now would continue from the mark."""
+        return self._is_repeated()
 
     def mark(self, is_repeated: Callable[[], bool]) -> None:
         """Remember the current state. All ranks of the group must call this method (invariant H5)."""
         self.clear()
-        self.before_mark()
         try:
             self._parts = _copy(self._save(), _alias)
         except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
@@ -69,7 +70,7 @@ class Rewind:
                 "could not collect the state from which a resume would repeat this code: %r", error
             )
             return
-        self.is_repeated = is_repeated
+        self._is_repeated = is_repeated
         trained = set(map(memory_of, plain_tensors(self._trained())))
         tensors = {memory_of(tensor): tensor for tensor in plain_tensors(tensors_in(self._parts))}
         room = {False: MOST_BYTES, True: MOST_TRAINED_BYTES}

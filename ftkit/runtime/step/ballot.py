@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
+import torch
 from msgspec.structs import replace
 
 from ftkit.runtime.feature import Feature, Numbers
@@ -27,6 +28,8 @@ class FeatureBallot:
         """The sum of the features' data positions."""
         self.digest = 0
         """The combination of the features' hashes."""
+        self.covered: list[torch.Tensor] = []
+        """The parameters that those hashes cover."""
         for feature in features:
             if (part := feature.ballot()) is None:
                 continue
@@ -35,6 +38,7 @@ class FeatureBallot:
             self._within += (*part.job, *part.group)
             self.position += part.position
             self.digest ^= part.digest
+            self.covered += part.covered
 
     def within(self, across: Sequence[int]) -> list[int]:
         """Return the integers for the second round, given the result of the first."""

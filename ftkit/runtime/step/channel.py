@@ -12,6 +12,7 @@ import msgspec
 import torch
 
 from ftkit.groups.ballots import BallotBox
+from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -35,7 +36,8 @@ class Channel:
     All replicas must make the same calls in the same order. The result is None if a call gets no answer.
     """
 
-    def __init__(self, step: TrainingStep) -> None:
+    def __init__(self, step: TrainingStep, survivors: Survivors) -> None:
+        self._survivors = survivors
         self._step, self._connections = step, step.quorums.connections
 
     def _ask(
@@ -54,7 +56,7 @@ class Channel:
         limit = None if step.started else step.quorums.settings.heal_timeout
         if step.started or step.committing or not (by_all_ranks or has_copies or group is None):
             return step.ask(lambda votes: across(votes, limit), binds=binds)
-        found = step.ask_survivors(lambda votes: across(votes, limit))
+        found = self._survivors.ask(lambda votes: across(votes, limit))
         if found is None or group is None or has_copies or self._connections.shard_table is not None:
             return found  # `across` has already covered all ranks.
         return step.in_group(lambda: within(group, found))

@@ -25,23 +25,29 @@ class Norms:
     """The norms of the current step's gradients, one for each backward pass that is averaged."""
 
     def __init__(self) -> None:
-        self.loss_scale: Callable[[], float] | None = None
+        self._read_scale: Callable[[], float] | None = None
         """A function that reads the scale, if a scaler skips the updates whose gradients are not finite."""
         self.begin()
 
     def follow(self, scaler: torch.amp.GradScaler | None) -> None:
         """Read the loss scale from `scaler`, if there is one and it is enabled."""
         if scaler is not None and scaler.is_enabled():
-            self.loss_scale = scaler.get_scale
+            self._read_scale = scaler.get_scale
 
     def note_unknown_scaler(self) -> None:
         """Record a scaler whose scale ftkit cannot read. All its overflows count as ordinary."""
-        self.loss_scale = self.loss_scale or (lambda: 1.0)
+        self._read_scale = self._read_scale or (lambda: 1.0)
+
+    def loss_scale(self, *, reads: bool) -> float | None:
+        """Return the scale, or None without a scaler. Without `reads`, return 0 and do not wait for a GPU."""
+        if self._read_scale is None or self.withholds:  # torch's scaler is noticed within a step.
+            return None
+        return self._read_scale() if reads else 0.0
 
     def begin(self, *, is_exact: bool = False, withholds: bool = False) -> None:
         """Forget the previous step. `is_exact` means that the norms decide whether this one commits."""
         self.is_exact = is_exact
-        self.withholds = withholds and not self.loss_scale
+        self.withholds = withholds and not self._read_scale
         """Whether zeros are averaged in place of a tensor whose norm is not finite.
 
         The vote refuses that step anyway (I20), but a script that checks the averages would raise before the
@@ -58,7 +64,7 @@ class Norms:
         if flat.is_cpu and flat.dtype is torch.float32 and math.isfinite(squares := flat.dot(flat).item()):
             norm: float | HostCopy = math.sqrt(squares)
         else:  # A scaler would apply finite values whose squares overflow, so their norm must stay finite.
-            least = torch.float64 if self.is_exact and self.loss_scale else torch.float32
+            least = torch.float64 if self.is_exact and self._read_scale else torch.float32
             measured = _norm_of(flat, torch.promote_types(flat.dtype, least))
             norm = HostCopy(measured)
             if self.withholds and divided_by and not (flat.is_cpu and measured < math.inf):

@@ -14,7 +14,7 @@ from zlib import crc32
 from ftkit.core.model import Quorum, Record
 from ftkit.core.sequence import Predictor
 from ftkit.errors import USE_THE_STEP, GroupError
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Feature, Poll
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.step.collectives import Collective
 
@@ -48,11 +48,11 @@ class SizeCheck(Feature):
         """Keep the predictions if all members have them."""
         self._predictor.met(reduced)
 
-    def heal_ballot(self) -> Sequence[int]:
+    def heal_ballot(self) -> Poll:
         """Return the predictions that a joiner lacks."""
-        return self._predictor.heal_ballot
+        return Poll(self._predictor.heal_ballot, self._adopt)
 
-    def read_heal_ballot(self, reduced: Sequence[int]) -> None:
+    def _adopt(self, reduced: Sequence[int]) -> None:
         """Adopt the predictions of the members."""
         if reduced:
             self._predictor.adopt(reduced)

@@ -74,7 +74,7 @@ class Standing:
         or the script's epoch, is then out of date. The group heals before its next step.
 
         Several ranks learn of an exclusion at different times. With `on_all_ranks`, the answer holds only
-        what they all know, so it may decide about a collective. `ask_survivors` then finds the exclusion.
+        what they all know, so it may decide about a collective. `Survivors.ask` then finds the exclusion.
         """
         if not self._step.rank.role.may_decide:
             return True

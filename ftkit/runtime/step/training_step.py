@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from torch.distributed import Work
 
+from ftkit.core import events as ev
 from ftkit.core.model import Version
 from ftkit.core.packing import unpack
 from ftkit.core.questions import Questions
@@ -24,10 +25,12 @@ from ftkit.core.role import Role
 from ftkit.core.vote import RankVerdict
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
+from ftkit.keeper.messages import ToRank
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.feature import Feature, SharedVote
 from ftkit.runtime.quorum.connections import first_line
-from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
+from ftkit.runtime.quorum.departure import LAST_WORD_S
+from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
@@ -99,8 +102,6 @@ class TrainingStep:
         If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
         """
         self.questions = Questions()
-        self.is_tail_repeated: Callable[[], bool] = lambda: False
-        """Returns whether a replica that received the state now would run this tail from its start."""
         self._given_weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._previous_weight: float | None = None
@@ -108,11 +109,8 @@ class TrainingStep:
         quorums.features.add(self._size_check)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
+        self.wait_for_salvage = self._salvager.wait_idle
         quorums.waits.sources += [self._salvager.waiting_since, self.collectives.waiting_since]
-        self._mailbox.on_abort = lambda message: self.abort(
-            message.quorum_id, message.why, left_out=message.left_out
-        )
-        self._mailbox.on_leave = self.leave
 
     @property
     def committing(self) -> bool:
@@ -120,6 +118,16 @@ class TrainingStep:
         return self.rank.phase is Phase.APPLYING
 
     # -- callable from other threads ---------------------------------------------------------------
+
+    def hear(self, message: ToRank) -> None:
+        """Store a message from the keeper, and act on it at once if the training thread may be too late."""
+        self._mailbox.deliver(message)
+        if isinstance(message, ev.Offer):
+            self.quorums.follow(message)
+        elif isinstance(message, ev.AbortWork):
+            self.abort(message.quorum_id, message.why, left_out=message.left_out)
+        elif isinstance(message, ev.Leave):
+            self.leave(message.what)
 
     def fail(self, error: Exception, *, quorum_id: int = 0) -> None:
         """Report that a collective has failed in the quorum `quorum_id` (0: the current one)."""
@@ -212,12 +220,13 @@ class TrainingStep:
         self._salvager.wait_idle()
         self.rank.loop.turns.begin_step()
         if self.rank.keeps_peers_waiting:
-            self._end_deferral()
+            self.end_deferral()
         elif self.rank.lacks_members:
             self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
-        self._advance()
+        self.advance()
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
+        """Enter a quorum if the last one has ended, and raise a fatal error that the keeper has sent."""
         try:
             self.quorums.advance()
             self._mailbox.check()
@@ -286,10 +295,9 @@ class TrainingStep:
 
     def introduce(self, features: Sequence[Feature]) -> None:
         """Let features agree with the quorum's members, at the start of their first step together."""
-        vote = SharedVote(features, Feature.opening_ballot)
+        vote = SharedVote(feature.opening_ballot() for feature in features)
         reduced = self.ask(lambda votes: votes.highest(vote.numbers)) if vote.numbers else None
-        for feature, part in vote.split(reduced or [0] * len(vote.numbers)):
-            feature.read_opening(part)
+        vote.read(reduced or [0] * len(vote.numbers))
         for feature in features:
             feature.on_quorum()
 
@@ -432,7 +440,7 @@ class TrainingStep:
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
-        if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
+        if self.owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
             return None
         self._connections.votes.reduced = self.collectives.num_begun if self.started else 0
         waiting = self._timer.begin_wait()
@@ -447,7 +455,7 @@ class TrainingStep:
         return answer
 
     @property
-    def _owes_heal(self) -> bool:
+    def owes_heal(self) -> bool:
         """Whether the replicas have regrouped, and still have to compare or copy their training state.
 
         No other collective may run before that. A replica that rehearses has not even connected.
@@ -459,70 +467,12 @@ class TrainingStep:
             or self.quorums.is_owed
         )
 
-    def ask_survivors(self, question: Callable[[BallotBox], T]) -> T | None:
-        """Run a small collective between two steps, for example to average metrics.
-
-        If a replica dies, the remaining replicas run the collective again. All ranks of each replica group
-        must call this method. Return None if the other replicas have already begun their next step.
-        """
-        self.questions.count()
-        self._salvager.wait_idle()
-        if self._owes_heal:
-            self.questions.skip()
-        while not self.questions.is_behind:
-            answer = self.ask(question)
-            failed, stays_out = self._agree([int(answer is None), int(answer is None and self._stays_out())])
-            if not failed or stays_out:
-                return None if failed else answer
-            self._regroup()
-            is_followed = self._is_followed()
-            is_answered = self.rank.all_ask or (
-                is_followed and self.questions.is_first_attempt and self.is_tail_repeated()
-            )
-            is_behind, is_apart = self._agree([int(not is_answered), int(not is_followed)])
-            self.questions.regrouped(is_answered=not is_behind, is_followed=not is_apart)
-        return None
-
-    def _regroup(self) -> None:
-        self.rank.note_question(self.questions.number, defers=self.questions.defers)
-        try:
-            self._advance()
-        finally:
-            self.rank.note_question(0)
-
-    def _is_followed(self) -> bool:
-        """Return whether this rank has just healed members that had missed only the last commit.
-
-        Their next collective between steps is the first one of the epoch's tail, if no step comes before it.
-        """
-        plan, quorum = self.rank.plan, self.quorums.quorum
-        if plan is None or quorum is None or plan.heals:
-            return False
-        steps = {entry.version.step for entry in quorum.members if entry.replica_id in plan.healing}
-        return steps == {plan.version.step - 1}
-
-    def release_heals(self) -> None:
-        """Carry out a deferred heal, and defer no other, because no step follows."""
-        self.questions.stop_deferring()
-        if self.rank.keeps_peers_waiting:
-            self._end_deferral()
-            self.questions.count()
-            self._regroup()
-            self.questions.skip()
-
-    def _end_deferral(self) -> None:
+    def end_deferral(self) -> None:
         """End the quorum after a barrier, so that no member loses the result of its last collective."""
         self.ask(lambda votes: votes.highest([0], timeout_s=self.quorums.settings.heal_timeout))
         self.quorums.fail(Aborted("a replica that has missed a commit can now receive the state"))
 
-    def _stays_out(self) -> bool:
-        """Return whether this group is left out, and heals only at its framework's next step."""
-        if not self.passes.has_framework or self._connections.group_votes is None:
-            return False
-        self._mailbox.catch_up()
-        return self.rank.left_out
-
-    def _agree(self, numbers: list[int]) -> list[int]:
+    def agree(self, numbers: list[int]) -> list[int]:
         """Return the elementwise maximum over the ranks of this group."""
         return self.in_group(lambda: self._connections.agree(numbers))
 
@@ -535,10 +485,9 @@ class TrainingStep:
             return ask()
         except GroupError as error:
             try:
-                self.quorums.end_with_group(error)
+                self.quorums.departure.end_with_group(error)
             finally:
                 self._tell()
-            raise  # This is not reached, because `end_with_group` always raises.
 
     def set_weight(self, weight: float) -> None:
         """Set this member's weight in the step's averages; every member must call this in the same step.
@@ -579,9 +528,7 @@ class TrainingStep:
         finally:
             self._timer.end_wait(waiting)
         if not committed:
-            why = self.rank.error or self.rank.failed
-            self.quorums.record("failed_step", why=why)
-            self.quorums.warn_of_discarded_step()
+            self.quorums.log.failed_step()
         return committed
 
     def _decide(self) -> bool:
@@ -594,7 +541,7 @@ class TrainingStep:
         outcome = self.rank.count(reduced)
         agreed = outcome + ballot.within(across)
         if self._connections.group_votes is not None:
-            agreed = self._agree(agreed)
+            agreed = self.agree(agreed)
         results = dict(ballot.results(across, agreed[len(outcome) :]))
         judges = [feature for feature in self._features.using(Feature.approves) if feature in results]
         is_approved = not unpack(RankVerdict, agreed).has_failed and all(
@@ -634,7 +581,8 @@ class TrainingStep:
         """
         rank, fence = self.rank, self.quorums.fence()
         try:
-            digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
+            compares = rank.compares(finite=self.collectives.finite)
+            digest = self.quorums.comparer.digest(ballot.covered) if compares else 0
             digest = (digest + ballot.digest) % WRAP
             ready = self.quorums.enterable()
             own = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=ballot.position)

@@ -37,7 +37,7 @@ def test_a_replica_that_differs_elsewhere_in_its_loop_heals_with_a_warning(repli
     """The place may explain the difference, but nothing proves that."""
 
     def run(manager: ftkit.Manager, rank: int) -> float:
-        manager._engine._healer.place = lambda: rank
+        manager._engine.watch.place = lambda: rank
         net = torch.nn.Linear(1, 1)
         model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
         for attempt, _ in enumerate(manager.steps(8)):

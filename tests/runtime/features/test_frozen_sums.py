@@ -10,7 +10,7 @@ from torch import nn
 
 from ftkit.core.drift import digest_of
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
-from ftkit.core.rank import Phase, Rank
+from ftkit.core.rank import Rank
 from ftkit.runtime.features.frozen_sums import FrozenSums, _sum_slice
 from ftkit.runtime.state import digest
 from ftkit.runtime.state.registry import StateRegistry
@@ -26,9 +26,9 @@ def member(monkeypatch):
     rank = Rank("a", digest_every=EVERY)
     rank.offer(Quorum(id=1, members=tuple(QuorumMember(name, "i", FRESH) for name in "ab")))
     rank.met([max(number, 0) for number in rank.greeting()])
-    collectives = SimpleNamespace(finite=True)
+    collectives = SimpleNamespace(finite=True, failed=False)
     step = SimpleNamespace(rank=rank, shardings_differ=False, num_copies=lambda: 2, collectives=collectives)
-    step.quorums = SimpleNamespace(healer=SimpleNamespace())
+    step.quorums = SimpleNamespace(comparer=SimpleNamespace(note_frozen=lambda parameters: None))
     feature = FrozenSums(state, step)
 
     def hashes():
@@ -38,7 +38,9 @@ def member(monkeypatch):
             found.append(feature.ballot().digest)
         return found
 
-    return SimpleNamespace(model=model, state=state, rank=rank, collectives=collectives, hashes=hashes)
+    return SimpleNamespace(
+        model=model, state=state, rank=rank, collectives=collectives, hashes=hashes, ballot=feature.ballot
+    )
 
 
 @pytest.mark.parametrize(("tensor", "index"), [(0, 0), (0, -1), (0, 37449), (1, (0, 0)), (1, (-1, -1))])
@@ -48,14 +50,11 @@ def test_a_change_shows_in_one_vote_of_each_period(member, tensor, index):
     assert sum(old != new for old, new in zip(before, member.hashes(), strict=True)) == 1
 
 
-@pytest.mark.parametrize(
-    ("phase", "finite", "is_whole"),
-    [(Phase.COMPUTING, True, False), (Phase.COMPUTING, False, True), (Phase.COMPARING, True, True)],
-)
-def test_only_the_digest_of_a_periodic_vote_omits_them(member, phase, finite, is_whole):
+@pytest.mark.parametrize("finite", [True, False])
+def test_a_votes_digest_omits_them_unless_the_gradients_are_not_finite(member, finite):
     member.hashes()
-    member.rank.phase, member.collectives.finite = phase, finite
-    assert member.state.digest() == digest.digest(member.model if is_whole else [], [])
+    member.collectives.finite = finite
+    assert member.state.digest(member.ballot().covered) == digest.digest([] if finite else member.model, [])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.complex128])

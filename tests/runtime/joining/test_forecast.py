@@ -49,7 +49,7 @@ def test_only_the_frozen_weights_that_differ_count_as_a_transfer(seeds, num_miss
         connections=SimpleNamespace(agree=lambda numbers, **_: numbers),
     )
     CopySource(live, state_of((0, 1), dtype), quorums, int).on_commit()
-    joiner = CopyAhead(quorums, state_of(seeds, dtype), bool)
+    joiner = CopyAhead(quorums, state_of(seeds, dtype), None, int)
     found = joiner._measure(live, SimpleNamespace(address=""), TRAINED)
     missing = TRAINED + num_missing * FROZEN
     assert len(answers[f"{PROBE}{missing}"]) == max(MIN_PROBE, missing // 32)

@@ -27,6 +27,6 @@ def test_an_offer_is_kept_until_it_is_taken_and_its_id_is_remembered() -> None:
 def test_an_offer_of_the_next_quorum_is_not_kept() -> None:
     """Another thread connects to the next quorum immediately."""
     mailbox = Mailbox()
-    mailbox.on_offer = lambda _: True
-    mailbox.deliver(offer(3))
+    mailbox.deliver(followed := offer(3))
+    mailbox.drop_offer(followed)
     assert mailbox.take_offer() == (None, 3)

@@ -49,8 +49,7 @@ def test_each_way_around_the_attribute_is_found(keep):
 def test_each_use_of_a_hidden_state_waits_first(use):
     _, optimizer, moments = trained()
     before, other, uses = dict(vars(optimizer)), trained()[1], []
-    moments.on_use = lambda: uses.append(moments.reveal())
-    moments.hide()
+    moments.hide(lambda: uses.append(moments.reveal()))
     optimizer.zero_grad(set_to_none=False)
     use(other)
     assert not uses
@@ -67,8 +66,7 @@ def test_a_state_without_the_moments_loads_everything_else_and_keeps_the_receive
         weight, optimizer, moments = trained(seed)
         own, objects, uses = optimizer.state[weight]["exp_avg"], StateObjects(), []
         objects.add({"optimizer": optimizer})
-        moments.on_use = lambda uses=uses: uses.append(True)
-        moments.hide()
+        moments.hide(lambda uses=uses: uses.append(True))
         with objects.without(moments):
             states.append(objects.save())
             objects.load(states[0])
