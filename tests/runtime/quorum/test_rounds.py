@@ -25,7 +25,7 @@ BallotBox._vote, SizeCheck.admits, votes, started = vote, admits, [], []
 model = torch.nn.Sequential(*(torch.nn.Linear(600, 600) for _ in range(3)))
 with ftkit.Manager() as manager:
     wrapped = ftkit.DistributedDataParallel(manager, model, bucket_cap_mb=1)
-    optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters()))
+    optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.0))  # NaN adds a vote.
     manager.register_state_dict_fn("model", model.load_state_dict, model.state_dict)
     for batch in ftkit.DataLoader(manager, range(10**6), 1, shuffle=False):
         optimizer.zero_grad()
