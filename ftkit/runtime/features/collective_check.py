@@ -37,8 +37,8 @@ class CollectiveCheck(Feature):
     def __init__(self, step: TrainingStep, state: StateRegistry, script: Script, opened: ExitStack) -> None:
         self._step, self._state, self._script = step, state, script
         self._seen: set[tuple[str, int]] = set()
-        self._new: list[tuple[Call, bool]] = []
-        """The calls that wait for a verdict, and whether each names the default group."""
+        self._new: list[tuple[Call, bool, bool]] = []
+        """The calls that wait for a verdict, whether each names the default group, and whether it has run."""
         watch(self._note, opened)
 
     def _note(self, call: Call, group: object, runs: bool) -> None:
@@ -59,7 +59,7 @@ class CollectiveCheck(Feature):
             runs and not call.name.endswith("barrier")
         ):  # A group's setup may wait for its first rank.
             self._seen.add((call.file, call.line))
-            self._new.append((call, group is not None))
+            self._new.append((call, group is not None, runs))
 
     def on_commit(self) -> None:
         """Warn of the new calls, once the job is known to have several replicas."""
@@ -70,8 +70,10 @@ class CollectiveCheck(Feature):
         is_sharded = settings.group_world_size > 1 and not self._state.has_copies
         if is_sharded and not any(isinstance(one, DTensor) for one in self._state.declared_parameters()):
             return  # The script divides its model by hand, or averages within its group itself.
-        for call, has_group in calls:
-            if not (is_sharded and has_group):
+        for call, has_group, has_run in calls:
+            # A script that only asks for its rank may name ftkit's own `all_gather`, or a framework's.
+            is_ported = not has_run and "gather" in call.name and self._step.passes.gathered[0] > 0
+            if not (is_ported or (is_sharded and has_group)):
                 text = _ONE_REPLICA if call.name.endswith("barrier") else AboutResult(_ONE_REPLICA)
                 logger.warning(text, *call, REPLACEMENTS[call.name])
 

@@ -2,20 +2,18 @@
 
 torch has no hook for them, and a script may have imported the functions by name. This module therefore wraps
 two undocumented helpers that all of them use (invariant H7). A replica with one rank usually skips its
-collectives under a condition such as `dist.is_initialized()`, so they are looked up in the code that asks,
-and in the helpers that this code names.
+collectives under a condition such as `dist.is_initialized()`, so such a question counts if its function
+also names a collective.
 """
 
 from __future__ import annotations
 
-import dis
 import functools
-import inspect
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
-from itertools import pairwise
-from types import CodeType, FrameType, FunctionType, ModuleType
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -72,8 +70,8 @@ _KNOWN = [
 """The packages whose own collectives shard a group, or are covered by an adapter or by another check."""
 _NUM_CALLERS = 3
 """How many functions are searched. Many scripts ask through helpers such as their own `get_world_size`."""
-_NUM_HELPERS = 2
-"""How deeply helpers are searched. A library's `gather` often applies an autograd function that gathers."""
+_GATHERS = re.compile(r"(?i)all_?gather|gather_?(layer|distributed|features|from|with|across|tensor)")
+"""The usual names of the helpers and options with which a loss gathers its rows."""
 
 
 class Call(NamedTuple):
@@ -87,7 +85,6 @@ class Call(NamedTuple):
 Listener = Callable[[Call, object, bool], None]
 """It receives a call, its argument `group`, and whether the script runs it or only asks for the ranks."""
 _listeners: list[Listener] = []
-_found: dict[CodeType, list[Call]] = {}
 
 
 def watch(listener: Listener, opened: ExitStack) -> None:
@@ -125,59 +122,23 @@ def _note(group: object, frame: FrameType | None) -> None:
 
 
 def _skipped(frame: FrameType | None) -> list[Call]:
-    """Return the collectives in the nearest function that has any."""
+    """Return the running line of the nearest function that names a collective, or a helper that gathers."""
     for _ in range(_NUM_CALLERS):
         if frame is None or not _is_of_script(frame.f_globals):
             break
-        if frame.f_code not in _found:
-            depth = 0 if _may_be_the_loop(frame) else _NUM_HELPERS
-            _found[frame.f_code] = [*_collectives_in(frame.f_code, frame.f_globals, depth)]
-        if calls := _found[frame.f_code]:
-            return calls
+        if name := _named_collective(frame.f_code.co_names):
+            return [Call(name, frame.f_code.co_filename, frame.f_lineno)]
         frame = frame.f_back
     return []
 
 
-def _may_be_the_loop(frame: FrameType) -> bool:
-    """Return whether a function may hold the training loop, whose helpers also evaluate and save."""
-    jumps = (one for one in dis.get_instructions(frame.f_code) if "JUMP" in one.opname)
-    has_loop = any(one.argval < one.offset for one in jumps)
-    return has_loop and not isinstance(frame.f_locals.get("self"), torch.nn.Module)
-
-
-def _collectives_in(code: CodeType, scope: dict[str, Any], depth: int) -> Iterator[Call]:
-    """Yield the places that read a collective, in this code and in `depth` levels of its helpers."""
-    loads = (one for one in dis.get_instructions(code) if one.opname != "EXTENDED_ARG")
-    for before, one in pairwise(loads):
-        name = ""
-        if one.opname == "LOAD_GLOBAL" and type(function := scope.get(one.argval)) is FunctionType:
-            name = function.__name__ if function.__module__ in _ON_THE_WAY else ""
-        elif one.opname in ("LOAD_ATTR", "LOAD_METHOD") and isinstance(before.argval, str):
-            is_module = before.argval in ("dist", "distributed") or scope.get(before.argval) is dist
-            name = one.argval if is_module else ""
-        if name in REPLACEMENTS:
-            line = next(line for start, end, line in code.co_lines() if start <= one.offset < end)
-            yield Call(name, code.co_filename, line or 0)
-    for helper in _helpers_of(code, scope) if depth else ():
-        yield from _collectives_in(helper.__code__, helper.__globals__, depth - 1)
-
-
-def _helpers_of(code: CodeType, scope: dict[str, Any]) -> Iterator[FunctionType]:
-    """Yield the script's functions that the code names, and the `forward` of each autograd function."""
-    value: object = None
-    for one in dis.get_instructions(code):
-        if one.opname == "LOAD_GLOBAL":
-            value = scope.get(one.argval)
-        elif one.opname in ("LOAD_ATTR", "LOAD_METHOD") and type(value) is ModuleType:
-            value = vars(value).get(one.argval)
-        elif one.opname != "EXTENDED_ARG":
-            value = None
-        is_autograd = type(value) is type(torch.autograd.Function)
-        helper: Any = vars(value).get("forward") if is_autograd else value
-        if type(helper) in (FunctionType, staticmethod):
-            helper = inspect.unwrap(helper)  # Such helpers often have the decorator `torch.no_grad()`.
-        if type(helper) is FunctionType and _is_of_script(helper.__globals__):
-            yield helper
+@functools.lru_cache
+def _named_collective(names: tuple[str, ...]) -> str:
+    """Return the collective among the names that a function uses, or "" if there is none."""
+    if found := next((name for name in names if name in REPLACEMENTS and "_" in name), ""):
+        return found  # Tensors, the manager and the frameworks have methods with the shorter names.
+    is_loop = "backward" in names or "step" in names  # Its helpers also evaluate and save.
+    return "all_gather" if not is_loop and any(map(_GATHERS.search, names)) else ""
 
 
 def _checking(is_outside: Callable[[object], bool]) -> Callable[[object], bool]:

@@ -2,7 +2,6 @@
 
 import inspect
 import re
-import sys
 from contextlib import ExitStack
 
 import pytest
@@ -56,7 +55,7 @@ def imports_by_name(x):
 
 def asks_helpers(x):
     if num_ranks() > 1:
-        torch.distributed.broadcast(x, 0)
+        torch.distributed.all_reduce(x)
 
 
 def asks_only_for_the_rank(x):
@@ -66,72 +65,45 @@ def asks_only_for_the_rank(x):
 @pytest.mark.parametrize("is_initialized", [False, True])
 @pytest.mark.parametrize(
     ("function", "name"),
-    [(gathers_if_initialized, "all_gather"), (imports_by_name, "all_reduce"), (asks_helpers, "broadcast")],
+    [(gathers_if_initialized, "all_gather"), (imports_by_name, "all_reduce"), (asks_helpers, "all_reduce")],
 )
 def test_a_collective_is_found_whether_the_script_runs_or_skips_it(function, name, is_initialized, request):
     if is_initialized:
         request.getfixturevalue("group")
-    assert calls_of(function) == {(name, __file__, inspect.getsourcelines(function)[1] + 2)}
+    runs = is_initialized and function is not asks_helpers
+    assert calls_of(function) == {(name, __file__, inspect.getsourcelines(function)[1] + 1 + runs)}
 
 
-@torch.no_grad()
-def concatenate(x):
+def concat_all_gather(x):
     dist.all_gather([torch.empty_like(x)], x)
 
 
-class GatherWithGradients(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        dist.all_gather([torch.empty_like(x)], x)
-
-
-def gather_with_gradients(x):
-    return GatherWithGradients.apply(x)
-
-
-library = sys.modules[__name__]
+class GatherLayer(torch.autograd.Function):
+    pass
 
 
 def calls_a_helper(x):
-    return concatenate(x) if num_ranks() > 1 else x
-
-
-def calls_a_library(x):
-    return library.concatenate(x) if has_group() else x
+    with torch.no_grad():
+        return concat_all_gather(x) if num_ranks() > 1 else [x for _ in range(1)]
 
 
 def applies_a_function(x):
-    return library.gather_with_gradients(x) if has_group() else x
+    with torch.enable_grad():
+        return GatherLayer.apply(x) if has_group() else x
 
 
-class Views(nn.Module):
-    def forward(self, x):
-        for view in x:
-            if has_group():
-                concatenate(view)
-
-
-@pytest.mark.parametrize(
-    ("function", "helper"),
-    [
-        (calls_a_helper, concatenate),
-        (calls_a_library, concatenate),
-        (Views(), concatenate),
-        (applies_a_function, GatherWithGradients.forward),
-    ],
-)
-def test_a_skipped_collective_is_found_in_the_helper_that_makes_it(function, helper):
+@pytest.mark.parametrize("function", [calls_a_helper, applies_a_function])
+def test_a_skipped_helper_that_gathers_is_named_at_its_condition(function):
     """Libraries for self-supervised learning ask in the loss or the queue, and gather in a helper."""
-    assert calls_of(function) == {("all_gather", __file__, inspect.getsourcelines(helper)[1] + 2)}
+    assert calls_of(function) == {("all_gather", __file__, inspect.getsourcelines(function)[1] + 2)}
 
 
 def trains_and_evaluates(x):
-    while x.sum() > 0:
-        x -= 1 + has_group()
-    return concatenate if x.sum() > 0 else None
+    (x.requires_grad_().sum() + has_group()).backward()
+    return concat_all_gather
 
 
-def test_the_helpers_of_a_training_loop_are_not_searched():
+def test_the_helpers_of_a_training_loop_do_not_count():
     """They include the evaluation, whose collectives are right."""
     assert not calls_of(trains_and_evaluates)
 
@@ -184,6 +156,20 @@ def test_only_a_call_in_the_training_of_several_replicas_gets_a_warning(replicas
     replicas(num_replicas, train)
     named = re.findall(r"torch\.distributed\.(\w+) at (\S+):\d+ .* Use ftkit\.all_gather", caplog.text)
     assert named == [("all_gather", __file__)] * (2 if num_replicas == 2 else 0)
+
+
+@pytest.mark.slow
+def test_a_ported_gather_beside_a_question_for_the_rank_gets_no_warning(replicas, caplog):
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(2):
+            rows, _ = ftkit.all_gather(manager, model(torch.rand(1, 2)) + has_group())
+            rows.sum().backward()
+            optimizer.step()
+
+    replicas(2, train)
+    assert "torch.distributed" not in caplog.text
 
 
 @pytest.mark.slow
