@@ -92,8 +92,17 @@ class MomentStream(Feature):
 
     def nbytes(self) -> int:
         """Return how many bytes this rank would receive in a stream, as far as it can tell by itself."""
-        moments = self._find()
-        return 0 if self._lasting_refusal(moments) else moments.nbytes()
+        return self._measure(self._lasting_refusal, Moments.nbytes)
+
+    def _measure(self, refusal: Callable[[Moments], str], measure: Callable[[Moments], int]) -> int:
+        """Return `measure` of this rank's moments, or 0 if they move in the heal, which is always safe."""
+        try:
+            if not (why := refusal(moments := self._find())):
+                return measure(moments)
+        except Exception as error:  # A script may keep anything in an optimizer.
+            why = f"it could not be examined: {error!r}"
+        logger.debug("the heal includes the optimizer's state, because %s", why)
+        return 0
 
     def _lasting_refusal(self, moments: Moments) -> str:
         """Return why this job's moments must always move in the heal, or "" if they need not."""
@@ -123,10 +132,7 @@ class MomentStream(Feature):
         quorum = self._rank.quorum
         if quorum is None or not quorum.after or len(quorum.versions) < 2:
             return [0, 0]
-        moments = self._find()
-        if why := self._refusal(moments):
-            logger.debug("the heal includes the optimizer's state, because %s", why)
-        signature = 0 if why else moments.signature()
+        signature = self._measure(self._refusal, Moments.signature)
         return [signature, -signature]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:

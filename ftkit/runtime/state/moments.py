@@ -50,7 +50,7 @@ def is_hidden(optimizer: object) -> bool:
 def is_stock(optimizer: Optimizer) -> bool:
     """Return whether torch's own code saves and loads an optimizer, which never reads a moment's values."""
     is_patched = not vars(optimizer).keys().isdisjoint(("state_dict", "load_state_dict"))
-    is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
+    is_from_torch = f"{type(optimizer).__module__}.".startswith("torch.optim.")  # Muon's has no submodule.
     return is_from_torch and not (is_patched or has_state_dict_hooks(optimizer))
 
 
@@ -77,13 +77,15 @@ class Moments:
         """The hidden states."""
 
     def find(self) -> dict[str, torch.Tensor]:
-        """Return the optimizers' tensors that are shaped like their parameters."""
+        """Return the optimizers' tensors that are shaped like their parameters, or are factors of such."""
         return {
             f"ftkit moment {name}.{index}.{key}": value
             for name, optimizer in self.optimizers.items()
             for index, parameter in enumerate(parameters_of(optimizer))
-            for key, value in sorted(optimizer.state.get(parameter, {}).items(), key=lambda item: item[0])
-            if torch.is_tensor(value) and value.dim() and value.shape == parameter.shape
+            for key, value in sorted(
+                _entry(optimizer.state.get(parameter)).items(), key=lambda item: str(item[0])
+            )
+            if torch.is_tensor(value) and 0 < value.dim() == parameter.dim()
         }
 
     def nbytes(self) -> int:
@@ -177,9 +179,14 @@ class Moments:
             self._on_reveal = []
 
 
+def _entry(value: object) -> Mapping[object, Any]:
+    """Return a parameter's state. A script may also keep other values in `optimizer.state`."""
+    return value if isinstance(value, Mapping) else {}
+
+
 def _count_references(attributes: Mapping[str, Any]) -> list[int]:
     """Return the most references to an optimizer's state, to one of its dicts, to a tensor and to memory."""
-    entries = [*attributes["state"].values()]
+    entries = [one for one in attributes["state"].values() if _entry(one)]
     tensors = [value for one in entries for value in one.values() if torch.is_tensor(value) and value.dim()]
     return [
         sys.getrefcount(attributes["state"]),

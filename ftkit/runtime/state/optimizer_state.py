@@ -217,7 +217,7 @@ def load_optimizer_state(
     states |= {
         i: {key: _part(value, parameter) for key, value in state_dict["state"][i].items()}
         for parameter, i in zip(order, ids, strict=False)  # torch reports a mismatch below.
-        if i in state_dict["state"]
+        if isinstance(state_dict["state"].get(i), dict)
     }
     moments = _take_moments(optimizer, states, zip(order, ids, strict=False))
     if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:  # It does not keep the ids.
@@ -230,7 +230,7 @@ def load_optimizer_state(
     for parameter, i in zip(order, ids, strict=True):
         given = states.get(i, {})
         loaded = optimizer.state.get(parameter, {})
-        for key, value in given.items():
+        for key, value in given.items() if isinstance(given, dict) else ():
             mine = loaded.get(key)
             if (
                 isinstance(value, torch.Tensor)

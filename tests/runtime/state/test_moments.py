@@ -87,3 +87,26 @@ def test_an_optimizer_with_a_hook_could_read_its_moments_while_it_loads(hook):
         assert not is_stock(optimizer)
     assert is_stock(optimizer)
     assert not is_stock(type("Own", (torch.optim.Adam,), {})(optimizer.param_groups))
+
+
+@pytest.mark.parametrize("value", [3, "text", None, [1.5], torch.zeros(2), {1: 2, "best": torch.zeros(())}])
+def test_a_scripts_own_entry_in_the_state_is_no_moment_and_no_alias(value):
+    weight, optimizer, moments = trained()
+    before = moments.signature()
+    optimizer.state["own"] = copy.deepcopy(value)
+    optimizer.state[weight][0] = 1
+    assert moments.signature() == before
+    assert not moments.has_aliases()
+
+
+@pytest.mark.parametrize(
+    ("name", "keys"), [("Muon", {"momentum_buffer"}), ("Adafactor", {"row_var", "col_var"})]
+)
+def test_the_moments_of_torchs_newer_optimizers_are_found(name, keys):
+    if not hasattr(torch.optim, name):
+        pytest.skip(f"this torch has no {name}")
+    weight = torch.nn.Parameter(torch.ones(4, 3))
+    weight.grad, optimizer = torch.ones(4, 3), getattr(torch.optim, name)([weight])
+    optimizer.step()
+    assert is_stock(optimizer)
+    assert {one.rpartition(".")[2] for one in Moments({"a": optimizer}, [], bool).find()} == keys
