@@ -36,7 +36,7 @@ def test_no_part_of_the_runtime_has_a_callback_that_another_object_assigns():
     """Pass the callback to the constructor, or make its owner a `Feature`."""
     found = [
         f"{path.relative_to(ROOT)}: {name}"
-        for path in [*sources("ftkit/runtime", "ftkit/loop"), ROOT / "ftkit/manager.py"]
+        for path in [*sources("ftkit/runtime", "ftkit/loop", "ftkit/local"), ROOT / "ftkit/manager.py"]
         for name in open_callbacks(path.read_text(encoding="utf-8"))
     ]
     assert not found

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from enum import Enum, IntEnum, auto
 from typing import Any
 
-from ftkit.core.script_states import Event, State
+from ftkit.core.script_states import ScriptEvent, State
 
 
 class Stage(IntEnum):
@@ -94,7 +94,7 @@ class Script:
         self.exit: Exit | None = None
         """It is None in a loop, and if the script has trained since it left the loop."""
 
-    def _handle(self, event: Event) -> None:
+    def _handle(self, event: ScriptEvent) -> None:
         self.state = self.state.after(event)
 
     @property
@@ -152,9 +152,9 @@ class Script:
 
     def begin_epoch(self) -> list[Do]:
         """Begin the body of an epoch. If the job is past the head, the head is undone."""
-        self._handle(Event.EPOCH_BEGAN)
+        self._handle(ScriptEvent.EPOCH_BEGAN)
         if self.stage > Stage.HEAD:
-            self._handle(Event.JOB_IS_AHEAD)
+            self._handle(ScriptEvent.JOB_IS_AHEAD)
             self._undo = Undo.DUE
             return [Do.MARK, Do.PROTECT]
         self._undo = Undo.NEVER if self._undo is Undo.DUE else self._undo
@@ -164,7 +164,7 @@ class Script:
         """End the body of an epoch. A stale one is undone, and does not advance the job."""
         if self.is_stale:
             return self.take_back()
-        self._handle(Event.EPOCH_LEFT)
+        self._handle(ScriptEvent.EPOCH_LEFT)
         self.epoch += 1
         self._move(Stage.HEAD, set(), set())
         self.has_broken_out = False
@@ -172,9 +172,9 @@ class Script:
 
     def leave_epoch(self) -> list[Do]:
         """Leave an epoch that is stale or that has not ended, so that the job's epoch can begin."""
-        return self._return_to_job(Event.EPOCH_LEFT)
+        return self._return_to_job(ScriptEvent.EPOCH_LEFT)
 
-    def _return_to_job(self, event: Event) -> list[Do]:
+    def _return_to_job(self, event: ScriptEvent) -> list[Do]:
         self._handle(event)
         self._cut_short = set()
         return [Do.SET_ROLE]
@@ -198,7 +198,7 @@ class Script:
         """
         if self.uncounted_loop or name not in self._to_pass or not self._running or in_step:
             return []
-        self._handle(Event.EXAMPLE_BEGAN)
+        self._handle(ScriptEvent.EXAMPLE_BEGAN)
         self.uncounted_loop = name
         return [Do.BEGIN_UNCOUNTED]
 
@@ -209,14 +209,16 @@ class Script:
         """
         self.uncounted_loop = ""
         if self.state is State.UNCOUNTED:
-            self._handle(Event.EXAMPLE_ENDED)
-        return self.take_back() + (self._return_to_job(Event.CAUGHT_UP) if name in self._cut_short else [])
+            self._handle(ScriptEvent.EXAMPLE_ENDED)
+        return self.take_back() + (
+            self._return_to_job(ScriptEvent.CAUGHT_UP) if name in self._cut_short else []
+        )
 
     def admit(self, name: str, *, has_ended: bool) -> bool:
         """Return whether the data loop `name` goes on. Ask again after each join, which may move the job."""
         if self.is_stale or name in self._to_pass or has_ended:
             return False
-        self._handle(Event.BATCH_ADMITTED)
+        self._handle(ScriptEvent.BATCH_ADMITTED)
         if "epochs" in self._running:
             self.stage = Stage.DATA
             self._ended.discard(name)
@@ -240,14 +242,14 @@ class Script:
         A tail that runs without peers starts from the numbers with which they began their last tail. It then
         decides as they did. Otherwise it would count one epoch twice, and might stop early alone.
         """
-        self._handle(Event.DATA_ENDED)
+        self._handle(ScriptEvent.DATA_ENDED)
         if self.is_stale:
             self._cut_short.add(name)
             return [Do.PROTECT, Do.REPLAY_TAIL]
         if self._running:  # Otherwise the script only looks at a batch before its loop.
             self._to_pass.discard(name)
         if self._undo is Undo.DUE and (self._to_pass or (self._ended and self.stage is not Stage.TAIL)):
-            self._handle(Event.JOB_IS_AHEAD)
+            self._handle(ScriptEvent.JOB_IS_AHEAD)
             return []  # The job is in a later data loop, so the code up to that loop is repeated too.
         self.keep()  # A step that spans two epochs must not undo the code between them.
         if "epochs" not in self._running:
@@ -343,9 +345,9 @@ class Script:
         is_ahead = stage < self.stage or not (passed < ended if stage is Stage.TAIL else passed <= ended)
         has_moved = epoch != self.epoch or self.stage is Stage.TAIL or is_ahead
         if has_moved and "epochs" in self._running:
-            self._handle(Event.JOB_MOVED)
+            self._handle(ScriptEvent.JOB_MOVED)
         elif self.state is State.HEAD and stage > Stage.HEAD:
-            self._handle(Event.JOB_IS_AHEAD)
+            self._handle(ScriptEvent.JOB_IS_AHEAD)
         self.epoch = epoch
         is_in_failed_step = self._undo is Undo.DUE and not self._running
         self._move(stage, ended, ended if has_moved or not self._running else ended - passed)

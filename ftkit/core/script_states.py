@@ -24,13 +24,13 @@ class State(Enum):
     STALE = auto()
     """The script is in an epoch that the job has left, or elsewhere in it than it can continue."""
 
-    def after(self, event: Event) -> State:
+    def after(self, event: ScriptEvent) -> State:
         """Return the state that follows `event`."""
         assert self in TRANSITIONS[event], f"{event} cannot occur in {self}"
         return TRANSITIONS[event][self]
 
 
-class Event(Enum):
+class ScriptEvent(Enum):
     """A reason for the state to change."""
 
     EPOCH_BEGAN = auto()
@@ -52,15 +52,15 @@ _IN_JOBS_EPOCH = (State.HEAD, State.REPEATED_HEAD, State.DATA, State.TAIL)
 _STAYS_OUTSIDE = {State.OUTSIDE: State.OUTSIDE}
 _STAYS_STALE = {State.STALE: State.STALE}
 
-TRANSITIONS: dict[Event, dict[State, State]] = {
-    Event.EPOCH_BEGAN: {State.OUTSIDE: State.HEAD},
-    Event.JOB_IS_AHEAD: dict.fromkeys(_IN_JOBS_EPOCH, State.REPEATED_HEAD) | _STAYS_OUTSIDE,
-    Event.BATCH_ADMITTED: dict.fromkeys(_IN_JOBS_EPOCH, State.DATA) | _STAYS_OUTSIDE,
-    Event.EXAMPLE_BEGAN: dict.fromkeys(_IN_JOBS_EPOCH, State.UNCOUNTED) | _STAYS_OUTSIDE | _STAYS_STALE,
-    Event.EXAMPLE_ENDED: {State.UNCOUNTED: State.REPEATED_HEAD},
-    Event.DATA_ENDED: dict.fromkeys(_IN_JOBS_EPOCH, State.TAIL) | _STAYS_OUTSIDE | _STAYS_STALE,
-    Event.EPOCH_LEFT: dict.fromkeys(State, State.OUTSIDE),
-    Event.JOB_MOVED: dict.fromkeys(State, State.STALE),
-    Event.CAUGHT_UP: {State.STALE: State.DATA},
+TRANSITIONS: dict[ScriptEvent, dict[State, State]] = {
+    ScriptEvent.EPOCH_BEGAN: {State.OUTSIDE: State.HEAD},
+    ScriptEvent.JOB_IS_AHEAD: dict.fromkeys(_IN_JOBS_EPOCH, State.REPEATED_HEAD) | _STAYS_OUTSIDE,
+    ScriptEvent.BATCH_ADMITTED: dict.fromkeys(_IN_JOBS_EPOCH, State.DATA) | _STAYS_OUTSIDE,
+    ScriptEvent.EXAMPLE_BEGAN: dict.fromkeys(_IN_JOBS_EPOCH, State.UNCOUNTED) | _STAYS_OUTSIDE | _STAYS_STALE,
+    ScriptEvent.EXAMPLE_ENDED: {State.UNCOUNTED: State.REPEATED_HEAD},
+    ScriptEvent.DATA_ENDED: dict.fromkeys(_IN_JOBS_EPOCH, State.TAIL) | _STAYS_OUTSIDE | _STAYS_STALE,
+    ScriptEvent.EPOCH_LEFT: dict.fromkeys(State, State.OUTSIDE),
+    ScriptEvent.JOB_MOVED: dict.fromkeys(State, State.STALE),
+    ScriptEvent.CAUGHT_UP: {State.STALE: State.DATA},
 }
 """For each event, the states in which it can occur, and the state that follows each."""

@@ -8,7 +8,7 @@ start and the end of an epoch.
 from __future__ import annotations
 
 from ftkit.core.script import Do, Exit, Script, Stage
-from ftkit.core.script_states import Event, State
+from ftkit.core.script_states import ScriptEvent, State
 
 
 class PeersFinished(BaseException):
@@ -45,7 +45,7 @@ class TrainerScript(Script):
         """Continue in the data loop of the job's `epoch`."""
         self.epoch = epoch
         self.stage = Stage.DATA if self.is_running else Stage.HEAD  # A hook may look at a batch early.
-        self._handle(Event.CAUGHT_UP if self.is_stale else Event.BATCH_ADMITTED)
+        self._handle(ScriptEvent.CAUGHT_UP if self.is_stale else ScriptEvent.BATCH_ADMITTED)
 
     # -- a loop whose counters can be moved before a batch, as in Lightning ------------------------------
 
@@ -54,9 +54,9 @@ class TrainerScript(Script):
         self.stage = Stage.DATA if is_in_epoch else Stage.HEAD
         self.exit = None
         if self.is_running and is_in_epoch:
-            self._handle(Event.JOB_MOVED)
+            self._handle(ScriptEvent.JOB_MOVED)
         elif self.is_stale:
-            self._handle(Event.CAUGHT_UP)
+            self._handle(ScriptEvent.CAUGHT_UP)
 
     def catch_up(self, own_epoch: int, epoch: int) -> list[Do]:
         """Return what must precede a batch of the job's `epoch`, after the head of `own_epoch`.
@@ -83,15 +83,15 @@ class TrainerScript(Script):
         if is_last or epoch == self.epoch or self.state not in (State.DATA, State.STALE):
             self.train_in(epoch)
         else:
-            self._handle(Event.JOB_MOVED)
+            self._handle(ScriptEvent.JOB_MOVED)
 
     def begin_tail(self, epoch: int, *, is_last: bool) -> None:
         """End the data loop. The arguments are those of `end_step`, which a heal may have changed since."""
         if self.exit is not Exit.COMPLETED:
             self.end_step(epoch, is_last=is_last)
-        self._handle(Event.DATA_ENDED)
+        self._handle(ScriptEvent.DATA_ENDED)
 
     def skip_training(self) -> None:
         """Record that the received state is the final one, which contains the last tail."""
-        self._handle(Event.JOB_MOVED)
+        self._handle(ScriptEvent.JOB_MOVED)
         self.complete()

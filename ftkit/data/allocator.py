@@ -63,11 +63,17 @@ class SampleAllocator:
 
     takers_per_group = 1
 
-    def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        replica_id: str,
+        num_fragments: int,
+        wait: Callable[[], None],
+        before_draw: Callable[[], None] = lambda: None,
+    ) -> None:
         """Create the allocator. `wait` is a function that blocks until the next round has finished."""
         self._replica_id = replica_id
         self._wait = wait
-        self.before_draw: Callable[[], object] = lambda: None
+        self._before_draw = before_draw
         # Owned by the round thread, and equal on all members.
         self.allocated = Allocated(Allocation(), (0, 0))
         # Owned by the training thread.
@@ -178,7 +184,7 @@ class SampleAllocator:
         If the replica has no samples left, this method waits for a synchronization round to assign more.
         Such waits occur at the start and the end of training, and when a round is very late.
         """
-        self.before_draw()
+        self._before_draw()
         while not (ended := self._known.allocation.place.ended(self._known.total)) or not self._mine.holes:
             if self.finished:
                 return None

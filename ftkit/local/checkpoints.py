@@ -12,14 +12,14 @@ between the two threads.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from ftkit.errors import CheckpointError
 from ftkit.local.handover import Handover
-from ftkit.local.script_state import TENSOR_HOLDERS, Point, ScriptState
+from ftkit.local.script_state import TENSOR_HOLDERS, LoopPoint, ScriptState
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.state.registry import can_be_sent
@@ -27,6 +27,9 @@ from ftkit.runtime.state.tree import deep_copy, map_tensors
 from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
+
+StepCounter = tuple[Callable[[int], None], Callable[[], int]]
+"""The functions that set and return the number of inner steps."""
 
 WAIT_S = 10.0
 """How many seconds a checkpoint waits for the training thread to finish its current optimizer step.
@@ -42,7 +45,13 @@ class InnerState:
     """
 
     def __init__(
-        self, peers: Peers, script: ScriptState, handover: Handover[Any], unlock: Callable[[], None]
+        self,
+        peers: Peers,
+        script: ScriptState,
+        handover: Handover[Any],
+        unlock: Callable[[], None],
+        counter: StepCounter,
+        schedulers: Sequence[Any],
     ) -> None:
         self._peers = peers
         self._script = script
@@ -50,9 +59,8 @@ class InnerState:
         """Whether this rank has received the global parameters from a peer, but not the script's state."""
         self._handover = handover
         self.unlock = unlock
-        self.counter: tuple[Callable[[int], None], Callable[[], int]] = (lambda _: None, lambda: 0)
-        """The functions that set and return the number of inner steps."""
-        self.schedulers: list[Any] = []
+        self._set_step, self._get_step = counter
+        self._schedulers = schedulers
         """The schedulers whose state a data-parallel script needs if it continues from a checkpoint."""
         self._answer: SimpleQueue[dict[str, object]] | None = None
         """The queue through which the training thread sends a copy of the state to the background thread.
@@ -123,9 +131,9 @@ class InnerState:
             answer.put(self._copy())
 
     def _copy(self) -> dict[str, object]:
-        found: dict[str, object] = {"local_step": self.counter[1]() + self._script.is_dry}
+        found: dict[str, object] = {"local_step": self._get_step() + self._script.is_dry}
         found |= self._script.place() | {"first_rates": self._script.first_rates}
-        if can_be_sent(states := [scheduler.state_dict() for scheduler in self.schedulers]):
+        if can_be_sent(states := [scheduler.state_dict() for scheduler in self._schedulers]):
             found["schedulers"] = deep_copy(states)
         if self._peers.inner is not None:
             found["state"] = map_tensors(self._script.save(), lambda tensor: clone(tensor, "cpu"))
@@ -150,9 +158,9 @@ class InnerState:
         def load() -> None:
             point = loaded.get("point") if self._has_counters() and "state" in loaded else None
             if loaded:  # The dry run counts the saved step again.
-                self.counter[0](loaded["local_step"] - (point == Point.AFTER_UPDATE))
+                self._set_step(loaded["local_step"] - (point == LoopPoint.AFTER_UPDATE))
             state = self._fitted(loaded.get("state"), loaded.get("first_rates", []))
-            found = {"state": state, "point": point or Point.OUTSIDE.value}
+            found = {"state": state, "point": point or LoopPoint.OUTSIDE.value}
             self._script.receive({**loaded, **found, "origin": "the checkpoint"})
 
         if loaded is not None:
@@ -162,7 +170,7 @@ class InnerState:
         """Return whether the state may hold a value that the script advances, and thus needs a dry run."""
         objects = self._peers.objects.values()
         others = [
-            one for one in objects if not isinstance(one, TENSOR_HOLDERS) and one not in self.schedulers
+            one for one in objects if not isinstance(one, TENSOR_HOLDERS) and one not in self._schedulers
         ]
         return bool(others) if objects else self._peers.inner is not None
 

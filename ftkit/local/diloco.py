@@ -24,13 +24,13 @@ from ftkit.algorithms.optimizer import Scheduler, step_schedule
 from ftkit.data.allocator import SampleAllocator
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
-from ftkit.local.fragments import Schedule, fragments_of
-from ftkit.local.handover import Handover, State
+from ftkit.local.fragments import FragmentSchedule, fragments_of
+from ftkit.local.handover import Handover, RoundStage
 from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
-from ftkit.local.rounds import FragmentRound, Place
-from ftkit.local.script_state import Point, ScriptState
+from ftkit.local.rounds import FragmentRound, RoundOutcome
+from ftkit.local.script_state import LoopPoint, ScriptState, groups_of
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
@@ -116,7 +116,7 @@ class DiLoCo:
         trained = self._trained()
         self._num_trained = len(trained)
         fragments = fragments_of(model_fragments, trained, num_fragments)
-        self._schedule = Schedule(sync_every, len(fragments), fragment_sync_delay)
+        self._schedule = FragmentSchedule(sync_every, len(fragments), fragment_sync_delay)
         self._global = GlobalParameters(
             fragments,
             averages=self._averages,
@@ -125,10 +125,7 @@ class DiLoCo:
             pin_memory=pin_memory,
         )
         self._given = None if outer_optimizer is None else GivenOptimizer(self._global, outer_optimizer)
-        if self._given is not None:
-            self._global.optimizer = self._given
-        elif not self._averages:
-            self._global.optimizer = Nesterov(self._global)
+        self._global.optimizer = None if self._averages else self._given or Nesterov(self._global)
         modules = [model_fragments] if isinstance(model_fragments, nn.Module) else list(model_fragments)
         bucket, codec = max(1, int((bucket_cap_mb or 25) * 2**20 / 4)), codec_of(should_quantize)
         how = "float32" if codec is None else codec.name
@@ -136,13 +133,14 @@ class DiLoCo:
         for module in modules:
             self._runtime.declare_model(module, sent=sent, is_ddp=True)
         self._modules = nn.ModuleList(modules)
-        self._allocator = SampleAllocator(manager.replica_id, len(fragments), self._wait_for_round)
+        self._allocator = SampleAllocator(
+            manager.replica_id, len(fragments), self._wait_for_round, self._before_draw
+        )
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
         self._peers = train_locally(manager, self._allocator)
         is_restored = self._peers.checkpoints is not None or not manager.settings.alone
         outer = [] if self._given is None else self._given.optimizers
         self._script = ScriptState(self._peers, self._modules, self._steps_since_round, self._inner, outer)
-        self._allocator.before_draw = self._before_draw
         self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
         """The gradients that the optimizers must not see in a dry run; see `ftkit.local.script_state`."""
         self._num_dry = 0
@@ -154,10 +152,15 @@ class DiLoCo:
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
-        self._round_thread = RoundThread(self._peers, self._round, self._script, num_fragments=len(fragments))
-        self._round_thread.inner.counter = (self._resume_at, lambda: self.local_step)
-        self._round_thread.inner.schedulers = self._schedulers
-        self._rounds: Handover[Place] = self._round_thread.handover
+        self._round_thread = RoundThread(
+            self._peers,
+            self._round,
+            self._script,
+            (self._resume_at, lambda: self.local_step),
+            self._schedulers,
+            num_fragments=len(fragments),
+        )
+        self._rounds: Handover[RoundOutcome] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
         """The last round that was merged into the model, with its `number`, `version` and `members`."""
         manager.register_state_dict_fn(LOCAL, self._round_thread.load, self._round.save)
@@ -241,33 +244,35 @@ class DiLoCo:
 
     # -- around an inner step --------------------------------------------------------------------------
 
-    def _groups(self) -> list[dict[str, Any]]:
-        return [group for optimizer in self._inner for group in optimizer.param_groups]
-
     def _trained(self) -> list[torch.Tensor]:
-        return [p for group in self._groups() for p in group["params"]]
+        return [p for group in groups_of(self._inner) for p in group["params"]]
 
     def _before_draw(self) -> None:
         if self._hooks and self._rounds.received:
-            self._at(Point.DRAW, self._look_in)
-        self._reach(Point.DRAW)
+            self._at(LoopPoint.DRAW, self._look_in)
+        self._reach(LoopPoint.DRAW)
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._reach(Point.BEFORE_UPDATE)
-        while self._rounds.state is State.COPYING:
+        self._reach(LoopPoint.BEFORE_UPDATE)
+        while self._rounds.state is RoundStage.COPYING:
             with self._waiting():
                 self._rounds.wait_copied()
-            self._at(Point.BEFORE_UPDATE, self._round_thread.check)
-        for parameter in parameters_of(optimizer) if self._script.is_dry else ():
-            self._hidden[parameter], parameter.grad = parameter.grad, None
+            self._at(LoopPoint.BEFORE_UPDATE, self._round_thread.check)
+        self._hide_gradients(parameters_of(optimizer) if self._script.is_dry else ())
 
-    def _at(self, point: Point, work: Callable[[], None]) -> None:
+    def _hide_gradients(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Keep the optimizers from seeing these gradients until the end of the inner step."""
+        for parameter in parameters:
+            self._hidden.setdefault(parameter, parameter.grad)
+            parameter.grad = None
+
+    def _at(self, point: LoopPoint, work: Callable[[], None]) -> None:
         """Do work that may save or load the script's state. After an exception, the script stays there."""
         self._script.point = point
         work()
-        self._script.point = Point.OUTSIDE
+        self._script.point = LoopPoint.OUTSIDE
 
-    def _reach(self, point: Point) -> bool:
+    def _reach(self, point: LoopPoint) -> bool:
         """Return whether the script has just caught up with the state that it has received."""
         has_caught_up = self._script.reach(point)
         if has_caught_up:
@@ -283,7 +288,7 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
-        if self._reach(Point.AFTER_UPDATE):
+        if self._reach(LoopPoint.AFTER_UPDATE):
             self._num_dry += 1
             self._allocator.put_back()
         else:
@@ -297,7 +302,7 @@ class DiLoCo:
         self._follow_schedule()
         self._probe.at(self.local_step)
         if self._rounds.end_step() or self._round.since >= self._due:
-            self._at(Point.AFTER_UPDATE, self._look_in)
+            self._at(LoopPoint.AFTER_UPDATE, self._look_in)
         self._timer.open_gap()
 
     def _waiting(self) -> AbstractContextManager[None]:
@@ -364,11 +369,11 @@ class DiLoCo:
                 if self._script.postpones():
                     return
                 self._adopt()
-            elif rounds.state is State.DONE:
+            elif rounds.state is RoundStage.DONE:
                 if self._round.since < self._merge_at and not blocked:
                     return
                 self._merge()
-            elif rounds.state is State.GATHERED:
+            elif rounds.state is RoundStage.GATHERED:
                 self._offer()
             elif rounds.under_way:
                 waits = self._waits and self._round.since >= self._merge_at and not rounds.failed
@@ -467,7 +472,7 @@ class DiLoCo:
             self._load_schedules()
             self._follow_schedule()
 
-    def _reported_place(self) -> Place:
+    def _reported_place(self) -> RoundOutcome:
         assert self._rounds.place is not None, "a quorum was joined"
         return self._rounds.place
 
@@ -506,7 +511,7 @@ class DiLoCo:
         found = {
             "steps": self._scheduled,
             "states": [scheduler.state_dict() for scheduler in self._schedulers],
-            "groups": [{k: v for k, v in group.items() if k != "params"} for group in self._groups()],
+            "groups": [{k: v for k, v in group.items() if k != "params"} for group in groups_of(self._inner)],
         }
         if can_be_sent(found):  # otherwise a joining replica replays its own schedulers from the start
             self._round.schedules = copy.deepcopy(found)
@@ -520,7 +525,7 @@ class DiLoCo:
         self._scheduled = saved["steps"]
         for scheduler, state in zip(self._schedulers, saved["states"], strict=True):
             scheduler.load_state_dict(state)
-        for group, values in zip(self._groups(), saved["groups"], strict=True):
+        for group, values in zip(groups_of(self._inner), saved["groups"], strict=True):
             group.update(values)
 
     # -- methods for user scripts ------------------------------------------------------------------
@@ -536,7 +541,7 @@ class DiLoCo:
     def _wait_for_round(self) -> None:
         """Wait until the next synchronization round assigns new samples to this replica."""
         self._needs_round = True
-        self._at(Point.DRAW, self._look_in)
+        self._at(LoopPoint.DRAW, self._look_in)
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
@@ -569,7 +574,9 @@ class DiLoCo:
         """
         if not self._begun and self._resumed_at is None:
             self._global.copy_from_model()
-        held = (State.COPYING, State.REDUCING) if self._peers.num_ranks > 1 else (State.COPYING,)
+        held = (
+            (RoundStage.COPYING, RoundStage.REDUCING) if self._peers.num_ranks > 1 else (RoundStage.COPYING,)
+        )
         while self._hooks and self._rounds.state in held and self._rounds.error is None:
             self._rounds.wait()
             self._round_thread.check()

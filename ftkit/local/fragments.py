@@ -21,7 +21,7 @@ _LARGEST = 1e30
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class FragmentSchedule:
     """Decides when each part of the model (a fragment) is averaged across the replicas.
 
     Each fragment is averaged once in `sync_every` optimizer steps. For example, with `sync_every=100` and 4

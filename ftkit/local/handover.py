@@ -26,10 +26,10 @@ All ranks of a group must handle the event in the same step. This margin lets th
 agree on that step.
 """
 
-Place = TypeVar("Place")
+T = TypeVar("T")
 
 
-class State(enum.Enum):
+class RoundStage(enum.Enum):
     """The stages of one synchronization, as the training thread sees them.
 
     A snapshot is the copy of the model's weights that is averaged with the other replicas.
@@ -43,7 +43,7 @@ class State(enum.Enum):
     DONE = "the round is committed, but not merged into the model yet"
 
 
-class Request(NamedTuple):
+class RoundRequest(NamedTuple):
     """A request from the training thread to start a round."""
 
     snapshot: bool
@@ -63,11 +63,11 @@ class Request(NamedTuple):
     """
 
 
-class Handover(Generic[Place]):
+class Handover(Generic[T]):
     """The mailbox between the training thread and the background thread that talks to other replicas.
 
     The training thread posts a request to start a synchronization. The background thread posts events, such
-    as "the weights have been copied". The type parameter `Place` is the type of a synchronization's result.
+    as "the weights have been copied". The type parameter `T` is the type of a synchronization's result.
     """
 
     def __init__(self, agree: Callable[[int], int] | None, wake: Callable[[], None]) -> None:
@@ -79,7 +79,7 @@ class Handover(Generic[Place]):
         self._agree = agree
         self._wake = wake
         # Only the training thread changes these fields.
-        self.state = State.RESTING
+        self.state = RoundStage.RESTING
         self.in_quorum = False
         """Whether the replicas are connected and up to date. If not, a quorum forms in the background."""
         self.failed = False
@@ -104,7 +104,7 @@ class Handover(Generic[Place]):
         A new replica asks for one to get samples. A leaving replica asks for them to pass on its last
         updates.
         """
-        self.place: Place | None = None
+        self.place: T | None = None
         """The outcome of the last synchronization round or state transfer."""
         self.error: BaseException | None = None
         """The exception that stopped the round thread."""
@@ -115,7 +115,7 @@ class Handover(Generic[Place]):
         """
         self._made = 0
         """The number of inner steps taken."""
-        self._request: Request | None = None
+        self._request: RoundRequest | None = None
         # Both threads change these fields while holding the condition's lock.
         self._changed = threading.Condition()
         self._events: deque[tuple[float, Callable[[], None]]] = deque()
@@ -142,7 +142,7 @@ class Handover(Generic[Place]):
     @property
     def under_way(self) -> bool:
         """Whether a round has been requested and is not committed yet."""
-        return self.state not in (State.RESTING, State.DONE)
+        return self.state not in (RoundStage.RESTING, RoundStage.DONE)
 
     def end_step(self) -> bool:
         """Count one optimizer step, and return True if the training thread has something to handle.
@@ -151,7 +151,7 @@ class Handover(Generic[Place]):
         runs after every step, so it takes no lock (invariant L4).
         """
         self._made += 1
-        waits = self.state in (State.GATHERED, State.DONE) or self.received or self.wanted > 0
+        waits = self.state in (RoundStage.GATHERED, RoundStage.DONE) or self.received or self.wanted > 0
         waits = waits or bool(self.errands)
         return waits or self._made >= self._look_at
 
@@ -192,8 +192,8 @@ class Handover(Generic[Place]):
 
         Training continues until all replicas are ready. The weights are copied only then.
         """
-        self.state, self.failed = State.GATHERING, False
-        self._ask(Request(snapshot=False))
+        self.state, self.failed = RoundStage.GATHERING, False
+        self._ask(RoundRequest(snapshot=False))
 
     def offer(self, *, held: bool = False, firmly: bool = False) -> None:
         """Ask the background thread to copy the model's weights now, so that they can be averaged.
@@ -202,10 +202,10 @@ class Handover(Generic[Place]):
         paused during retries.
         """
         self.failed = self.failed and self.under_way
-        self.state = State.COPYING
-        self._ask(Request(True, held, firmly))
+        self.state = RoundStage.COPYING
+        self._ask(RoundRequest(True, held, firmly))
 
-    def _ask(self, request: Request) -> None:
+    def _ask(self, request: RoundRequest) -> None:
         self._request = request
         self._wake()
 
@@ -214,7 +214,7 @@ class Handover(Generic[Place]):
 
         The wait also ends if the copy is canceled because a new quorum must form first, or for an errand.
         """
-        while self.state is State.COPYING and self.error is None and not self.errands:
+        while self.state is RoundStage.COPYING and self.error is None and not self.errands:
             self.wait()
 
     def taken(self) -> None:
@@ -223,18 +223,18 @@ class Handover(Generic[Place]):
         The result came from a synchronization, or from another replica that sent its shared weights.
         """
         self.received = False
-        if self.state is State.DONE:
-            self.state = State.RESTING
+        if self.state is RoundStage.DONE:
+            self.state = RoundStage.RESTING
 
     # -- events: sent by the round thread, run on the training thread ----------------------------------
 
     def left(self) -> None:
         """Record that the quorum has ended and a new quorum is forming."""
-        if self.state is State.COPYING:
-            self.state, self._request = State.RESTING, None
+        if self.state is RoundStage.COPYING:
+            self.state, self._request = RoundStage.RESTING, None
         self.in_quorum, self.failed = False, self.under_way
 
-    def joined(self, place: Place, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
+    def joined(self, place: T, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
         """Record that all replicas are in a quorum and up to date.
 
         `committed` means that the last synchronization round was committed while this replica joined the
@@ -242,21 +242,21 @@ class Handover(Generic[Place]):
         """
         self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
         if received:  # an earlier snapshot is now obsolete
-            self.received, self.state, self._request = True, State.RESTING, None
+            self.received, self.state, self._request = True, RoundStage.RESTING, None
         elif committed:
-            self.state = State.DONE
+            self.state = RoundStage.DONE
 
     def gathered(self) -> None:
         """Record that all replicas are ready to synchronize, so the model's weights can be copied."""
-        self.state = State.GATHERED
+        self.state = RoundStage.GATHERED
 
     def copied(self) -> None:
         """Record that the background thread has finished copying the model's weights."""
-        self.state = State.REDUCING
+        self.state = RoundStage.REDUCING
 
-    def committed(self, place: Place) -> None:
+    def committed(self, place: T) -> None:
         """Record that the synchronization round has succeeded. `place` is its outcome."""
-        self.state, self.place, self.wanted = State.DONE, place, max(0, self.wanted - 1)
+        self.state, self.place, self.wanted = RoundStage.DONE, place, max(0, self.wanted - 1)
 
     def asked(self, errand: Callable[[], None]) -> None:
         """Record a callback that the training thread must run."""
@@ -276,7 +276,7 @@ class Handover(Generic[Place]):
         """
         return not self._events and self._request is not None
 
-    def take_request(self) -> Request:
+    def take_request(self) -> RoundRequest:
         """Remove and return the training thread's pending request to synchronize."""
         request, self._request = self._request, None
         assert request is not None, "a request is pending"

@@ -467,11 +467,11 @@ class Nesterov:
         """Return the momentum buffers (not copies) and the number of rounds of each fragment."""
         return {"moments": self._moments, "rounds": list(self._rounds)}
 
-    def load_state_dict(self, state: object) -> None:
-        """Load the momentum buffers and the round counts."""
-        if not isinstance(state, dict) or len(state.get("moments", ())) != len(self._moments):
+    def load_state_dict(self, state: object, *, is_live: bool = False) -> None:
+        """Load the momentum buffers and the round counts. `is_live` means a result of `live_state`."""
+        if not (isinstance(state, dict) and "moments" in state):
             raise FtkitError(_NOT_NESTEROV)
-        _copy_all(self._moments, state["moments"], "momentum buffers")
+        _copy_all(self._shards if is_live else self._moments, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
     def live_state(self) -> object:
@@ -480,10 +480,7 @@ class Nesterov:
 
     def load_live_state(self, state: Any) -> None:
         """Load the result of `live_state`."""
-        if not isinstance(state, dict) or "moments" not in state:
-            raise FtkitError(_NOT_NESTEROV)
-        _copy_all(self._shards, state["moments"], "momentum buffers")
-        self._rounds = [int(number) for number in state["rounds"]]
+        self.load_state_dict(state, is_live=True)
 
 
 def _step_with(optimizer: torch.optim.Optimizer, rates: Sequence[float]) -> None:

@@ -13,12 +13,13 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
-from ftkit.local.checkpoints import InnerState
-from ftkit.local.handover import Handover, Request, State
-from ftkit.local.rounds import FragmentRound, Place
+from ftkit.local.checkpoints import InnerState, StepCounter
+from ftkit.local.handover import Handover, RoundRequest, RoundStage
+from ftkit.local.rounds import FragmentRound, RoundOutcome
 from ftkit.local.script_state import ScriptState
 from ftkit.runtime.drivers.lending import Lending
 from ftkit.runtime.drivers.peers import Peers
@@ -37,26 +38,33 @@ class RoundThread:
     """The background thread that synchronizes the replicas. The training thread starts and stops it."""
 
     def __init__(
-        self, peers: Peers, round_: FragmentRound, script: ScriptState, *, num_fragments: int
+        self,
+        peers: Peers,
+        round_: FragmentRound,
+        script: ScriptState,
+        counter: StepCounter,
+        schedulers: Sequence[Any],
+        *,
+        num_fragments: int,
     ) -> None:
         self._script = script
         self._peers = peers
         self._round = round_
         self._num_fragments = num_fragments
         agree = (lambda step: peers.in_group([step])[0]) if peers.num_ranks > 1 else None
-        self.handover: Handover[Place] = Handover(agree, peers.wake)
+        self.handover: Handover[RoundOutcome] = Handover(agree, peers.wake)
         self._thread = threading.Thread(target=self._run, name=THREAD_NAME, daemon=True)
         self._closed = False
-        self.inner = InnerState(peers, script, self.handover, round_.joined)
+        self.inner = InnerState(peers, script, self.handover, round_.joined, counter, schedulers)
         self._lending = Lending(peers, self._ask, self.settle, self.inner.note_heal)
         # Only the round thread accesses these fields.
-        self._stage = State.RESTING
+        self._stage = RoundStage.RESTING
         """How far the current synchronization has progressed: RESTING, GATHERING or REDUCING.
 
         REDUCING lasts from the copy of the weights until the commit. The stage is kept when replicas join or
         fail, so that a retry can use the same copy.
         """
-        self._request = Request(snapshot=False)
+        self._request = RoundRequest(snapshot=False)
         """The training thread's request that started the current round."""
         self._healed = self._has_completed_round = False
         """What happened while this replica joined the latest quorum.
@@ -111,7 +119,7 @@ class RoundThread:
         Any synchronization in progress here is abandoned, because it was based on the old weights.
         """
         self._round.load(state)
-        self._healed, self._stage = True, State.RESTING
+        self._healed, self._stage = True, RoundStage.RESTING
         self.inner.lacks = (
             False  # A checkpoint brings the script's state along. After a heal, it is set again.
         )
@@ -122,7 +130,7 @@ class RoundThread:
         The manager calls this after learning that the synchronization was committed. The result of the
         all-reduce is then applied to the shared weights. Returns False if there is no result to apply.
         """
-        if self._stage is not State.REDUCING:
+        if self._stage is not RoundStage.REDUCING:
             return False
         self._apply()
         self._round.reckon()
@@ -157,7 +165,7 @@ class RoundThread:
         """Wait for the next piece of work and do it. Return False when training has ended."""
         self._peers.begin_turn()
         self._peers.rest(self._has_reason)
-        idle = self._stage is State.RESTING and not self.handover.requested
+        idle = self._stage is RoundStage.RESTING and not self.handover.requested
         if self._must_hand_over():
             self._peers.end_quorum("a replica is sending its last updates before it leaves")
         elif idle and (self._peers.can_move_on() or self._peers.must_leave()):
@@ -180,7 +188,7 @@ class RoundThread:
         return not self._handing_over and self._peers.is_leaving()
 
     def _has_reason(self) -> bool:
-        under_way = self._stage is not State.RESTING or self.handover.requested
+        under_way = self._stage is not RoundStage.RESTING or self.handover.requested
         may_go = self._peers.can_move_on() or self._peers.must_leave()
         return under_way or self._closed or self._must_hand_over() or may_go
 
@@ -254,11 +262,11 @@ class RoundThread:
         The replicas wait for each other, all-reduce their updates, and agree on whether the attempt
         succeeded. If that fails, this method returns and the main loop tries again.
         """
-        if self._stage is State.RESTING:
+        if self._stage is RoundStage.RESTING:
             self._begin()
         try:
             self._round.meet(self._peers)
-            if self._stage is State.GATHERING:
+            if self._stage is RoundStage.GATHERING:
                 self._wait_for_snapshot()
         except GroupError as error:
             logger.info("the synchronization round failed and will be retried: %s", error)
@@ -287,7 +295,7 @@ class RoundThread:
         if self._request.snapshot:
             self._copy()
         else:
-            self._stage = State.GATHERING
+            self._stage = RoundStage.GATHERING
 
     def _wait_for_snapshot(self) -> None:
         """Wait for the training thread to finish its current optimizer step, and then copy the weights.
@@ -304,11 +312,11 @@ class RoundThread:
 
     def _copy(self) -> None:
         self._round.copy()
-        self._stage = State.REDUCING
+        self._stage = RoundStage.REDUCING
         self.handover.tell(self.handover.copied, at_once=True)
         self._round.prepare(self._peers)
 
     def _apply(self) -> None:
         self._round.apply(unchanged=self._request.held)
-        self._stage = State.RESTING
+        self._stage = RoundStage.RESTING
         self._asks = max(0, self._asks - 1)

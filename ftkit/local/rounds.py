@@ -8,7 +8,7 @@ while a round updates them.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -21,13 +21,13 @@ from ftkit.data.allocator import Allocated, SampleAllocator
 from ftkit.data.held import HeldProgress
 from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
-from ftkit.local.fragments import Schedule
+from ftkit.local.fragments import FragmentSchedule
 from ftkit.local.outer import GlobalParameters
 from ftkit.runtime.drivers.peers import Peers
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RoundOutcome:
     """The outcome of the last synchronization round, as the training thread sees it.
 
     All ranks of a replica group have the same values.
@@ -68,7 +68,7 @@ class FragmentRound:
     def __init__(
         self,
         values: GlobalParameters,
-        schedule: Schedule,
+        schedule: FragmentSchedule,
         allocator: SampleAllocator,
         *,
         bucket: int,
@@ -147,13 +147,15 @@ class FragmentRound:
         """The index of the fragment that the next round averages."""
         return self._schedule.fragment(self.number)
 
-    def place(self, version: Version) -> Place:
+    def place(self, version: Version) -> RoundOutcome:
         """Return the outcome of the last synchronization round or state transfer.
 
         `version` is the resulting version of the global parameters.
         """
         flags = self.scheduled, self.asked_for, self.sound
-        return Place(self.number, version, self._members, self.inner_steps, *flags, self._allocator.allocated)
+        return RoundOutcome(
+            self.number, version, self._members, self.inner_steps, *flags, self._allocator.allocated
+        )
 
     def ahead(self) -> int:
         """Return how many optimizer steps this replica has taken since the last synchronization.
@@ -224,8 +226,14 @@ class FragmentRound:
         if self._total and not self.sound:
             peers.meter.note_bad_gradients()
         if self._deals:
-            self._reports = self._exchange(peers, self._allocator.report(is_dropped=not self.sound))
-        self._agreed_rates = self._lowest_rates(peers) if self.rates else []
+            rows = self._gather(
+                peers, self._allocator.report(is_dropped=not self.sound), torch.int64
+            ).tolist()
+            self._reports = {name: HeldProgress(*row) for name, row in zip(self._members, rows, strict=True)}
+        # All members use the lowest outer rates (L3), although their schedulers may differ.
+        self._agreed_rates = (
+            self._gather(peers, self.rates, torch.float64).amin(0).tolist() if self.rates else []
+        )
         if self._total:  # otherwise no replica has trained since the last round
             self._sum(peers, weight * len(self._members) / self._total)
 
@@ -247,21 +255,13 @@ class FragmentRound:
             peers.reduce(parts, self._codec, torch.split(sent, self._bucket))
             torch.div(sent, fraction, out=own[:trained])
 
-    def _exchange(self, peers: Peers, report: HeldProgress) -> dict[str, HeldProgress]:
-        """All-gather the replicas' reports of how many samples they have used and how many they want."""
-        numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64, device="cpu")
+    def _gather(self, peers: Peers, own: Sequence[float], dtype: torch.dtype) -> torch.Tensor:
+        """Return one row of numbers from each member."""
+        rows = torch.zeros(len(self._members), len(own), dtype=dtype, device="cpu")
         if peers.reports:
-            numbers[self._members.index(peers.name)] = torch.tensor(report, device="cpu")
-        peers.reduce([numbers])
-        return {name: HeldProgress(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
-
-    def _lowest_rates(self, peers: Peers) -> list[float]:
-        """Return the outer learning rates that all members use (L3), although their schedulers may differ."""
-        rates = torch.zeros(len(self._members), len(self.rates), dtype=torch.float64, device="cpu")
-        if peers.reports:
-            rates[self._members.index(peers.name)] = rates.new_tensor(self.rates)
-        peers.reduce([rates])
-        return rates.amin(0).tolist()
+            rows[self._members.index(peers.name)] = rows.new_tensor(own)
+        peers.reduce([rows])
+        return rows
 
     def apply(self, *, unchanged: bool) -> None:
         """Update the global parameters with the reduced sum, and prepare the merge.

@@ -39,7 +39,7 @@ TENSOR_HOLDERS = (torch.nn.Module, Optimizer, DataLoader)
 """The objects that are loaded only once."""
 
 
-class Point(enum.IntEnum):
+class LoopPoint(enum.IntEnum):
     """Where the script is while ftkit saves or loads its state. Checkpoints store the values."""
 
     OUTSIDE = 0
@@ -53,7 +53,7 @@ class Point(enum.IntEnum):
 class _Pending(NamedTuple):
     """What is loaded again when the script reaches `point`."""
 
-    point: Point
+    point: LoopPoint
     values: Any
     options: list[dict[str, Any]]
     """The hyperparameters of each parameter group, from which a scheduler may compute the next ones."""
@@ -77,9 +77,9 @@ class ScriptState:
         self.learn(list(model.parameters()))
         self._since = since
         self._optimizers, self._outer = [*outer, *inner], outer
-        self.first_rates = [str(group.get("lr")) for group in _groups_of(inner)]
+        self.first_rates = [str(group.get("lr")) for group in groups_of(inner)]
         """The inner learning rates with which the job has started."""
-        self.point = Point.OUTSIDE
+        self.point = LoopPoint.OUTSIDE
         self.has_lent = False
         """Whether a peer expects the next round at the step at which this replica has announced it."""
         self.received: dict[str, Any] | None = None
@@ -89,7 +89,7 @@ class ScriptState:
     @property
     def is_dry(self) -> bool:
         """Whether the next inner step is a dry run."""
-        return self._pending is not None and self._pending.point is Point.AFTER_UPDATE
+        return self._pending is not None and self._pending.point is LoopPoint.AFTER_UPDATE
 
     def save(self) -> object:
         """Return the script's state, without copying it."""
@@ -111,7 +111,7 @@ class ScriptState:
         if self.received is not None:
             return {key: self.received[key] for key in self.received.keys() & {"since", "point", "rates"}}
         point = self.point if self._pending is None else self._pending.point
-        rates = [group.get("lr") for group in _groups_of(self._outer)]
+        rates = [group.get("lr") for group in groups_of(self._outer)]
         return {"since": self._since(), "point": point.value, "rates": copy.deepcopy(rates)}
 
     def lend(self) -> dict[str, object]:
@@ -138,7 +138,7 @@ class ScriptState:
         The rest of this iteration would otherwise change it a second time.
         """
         lent = self.received
-        if lent is None or self.point is not Point.AFTER_UPDATE or lent.get("point") != Point.DRAW:
+        if lent is None or self.point is not LoopPoint.AFTER_UPDATE or lent.get("point") != LoopPoint.DRAW:
             return False
         lent["delays"] = lent.get("delays", 0) + 1
         return bool(lent["delays"] == 1)
@@ -148,21 +148,21 @@ class ScriptState:
         lent, self.received = self.received, None
         if lent is None or self._peers.inner is None:
             return None if lent is None else lent.get("since")
-        point, self._pending = Point(lent.get("point", Point.OUTSIDE)), None
-        is_elsewhere = point not in (Point.OUTSIDE, self.point)
+        point, self._pending = LoopPoint(lent.get("point", LoopPoint.OUTSIDE)), None
+        is_elsewhere = point not in (LoopPoint.OUTSIDE, self.point)
         values = map_leaves(lent["state"], _without_tensor) if is_elsewhere else None
-        with nullcontext() if self.point is Point.OUTSIDE else _keeping_loaders():
+        with nullcontext() if self.point is LoopPoint.OUTSIDE else _keeping_loaders():
             self._peers.load_inner(lent["state"], lent.get("origin", "a peer"))
         # The outer optimizers have arrived earlier, and their schedulers may have stepped since.
-        if len(groups := _groups_of(self._outer)) == len(lent.get("rates", ())):
+        if len(groups := groups_of(self._outer)) == len(lent.get("rates", ())):
             for group, rate in zip(groups, lent.get("rates", ()), strict=True):
                 group["lr"] = rate
         if is_elsewhere:
-            options = [{**group, "params": None} for group in _groups_of(self._optimizers)]
+            options = [{**group, "params": None} for group in groups_of(self._optimizers)]
             self._pending = _Pending(point, values, copy.deepcopy(options))
         return lent.get("since")
 
-    def reach(self, point: Point) -> bool:
+    def reach(self, point: LoopPoint) -> bool:
         """If the loaded state was saved at this point, undo the changes since the load and return True."""
         pending = self._pending
         if pending is None or pending.point > point:
@@ -178,12 +178,13 @@ class ScriptState:
         for name, item in self._peers.objects.items():
             if not isinstance(item, TENSOR_HOLDERS):
                 load_object(item, state[name])
-        for group, options in zip(_groups_of(self._optimizers), pending.options, strict=False):
+        for group, options in zip(groups_of(self._optimizers), pending.options, strict=False):
             group.update(options, params=group["params"])
         return True
 
 
-def _groups_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
+def groups_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
+    """Return the parameter groups of all these optimizers."""
     return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 

@@ -20,7 +20,7 @@ from ftkit.loop.pace import Pace, steps_left
 from ftkit.loop.repeats import undone, without_new_groups
 from ftkit.loop.savepoint import Savepoint
 from ftkit.loop.small_state import SmallState
-from ftkit.loop.source import Source
+from ftkit.loop.source import BatchSource
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
@@ -118,7 +118,7 @@ class Loops(Feature):
         self.replaying = streams.replaying
         self.begin_head = streams.begin_head  # A Trainer's adapter calls this itself.
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
-        self._lost = LostCalls(self.small)
+        self._lost = LostCalls(self.small, {})
         self.defer_heals = step.questions.defer_heals
         self.release_heals = survivors.release_heals
         self.pace = Pace()
@@ -342,7 +342,7 @@ class Loops(Feature):
 
     # -- the data loops --------------------------------------------------------------------------------
 
-    def next_batch(self, source: Source[T]) -> T | None:
+    def next_batch(self, source: BatchSource[T]) -> T | None:
         """Return the source's next batch, or None if its data loop must end. Begin a step if none runs."""
         script, name = self.script, source.name
         if self._needs_example(name) and (example := source.example()) is not None:
@@ -383,7 +383,7 @@ class Loops(Feature):
                 self._before_waiting = self.small.savepoint(only_schedules=True)
         return batch
 
-    def is_at_end(self, source: Source[Any]) -> bool:
+    def is_at_end(self, source: BatchSource[Any]) -> bool:
         """Return whether the source's latest batch is the last of its data loop, as an example always is."""
         return self._step.is_dry or source.has_ended(self.script.epoch)
 
@@ -586,7 +586,7 @@ class Loops(Feature):
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
-        self._lost.load(position.get("undone", {}))
+        self._lost = LostCalls(self.small, position.get("undone", {}))
         self._turns.load(position.get("updates"), position.get("updates_per_batch", []))
         self._received_tail, self._saved = position.get("rewind"), None
 

@@ -18,16 +18,12 @@ from ftkit.loop.small_state import SmallState
 class LostCalls:
     """The calls that were undone since the latest commit. A rate that is set by hand counts as a call."""
 
-    def __init__(self, small: SmallState) -> None:
+    def __init__(self, small: SmallState, undone: dict[str, Any]) -> None:
         self._small = small
         self._before_commit: Savepoint | None = None
         """The schedulers at the start of the latest committed step."""
-        self.undone: dict[str, Any] = {}
+        self.undone = undone
         """The replicated states from before and after the failed step, and what it has called."""
-
-    def load(self, undone: dict[str, Any]) -> None:
-        """Continue with the calls that a peer or a checkpoint has yet to give back."""
-        self.undone, self._before_commit = undone, None
 
     def before_undo(self, mark: Savepoint) -> None:
         """Remember the schedulers, which are about to return to `mark`, if they have got an unusual call."""

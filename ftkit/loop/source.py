@@ -9,7 +9,7 @@ from ftkit.loop.pace import Batch
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Source(Protocol[T_co]):
+class BatchSource(Protocol[T_co]):
     """A supplier of training batches. `Loops.next_batch` decides which of these methods to call."""
 
     repeats_steps: bool

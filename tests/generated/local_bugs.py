@@ -21,7 +21,7 @@ BUGS = {
     # A resume skips the rest of the saved iteration, and thus one step of the script's scheduler.
     "late-scheduler": (InnerState, "_has_counters", "return bool(others)", "return False and bool(others)"),
     # Each member takes the outer step with its own learning rate.
-    "own-outer-rate": (FragmentRound, "_lowest_rates", "rates.amin(0).tolist()", "self.rates"),
+    "own-outer-rate": (FragmentRound, "apply", "rates=self._agreed_rates", "rates=self.rates"),
 }
 """A class, its method, and the right and the wrong text in that method."""
 

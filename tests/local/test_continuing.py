@@ -17,7 +17,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import ftkit
 from ftkit.errors import AlreadyFinished, Left
 from ftkit.local import round_thread
-from ftkit.local.script_state import Point
+from ftkit.local.script_state import LoopPoint
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 
 pytestmark = pytest.mark.slow
@@ -189,7 +189,7 @@ def test_a_state_that_a_peer_has_saved_in_its_loader_is_loaded_there(replicas: R
             for _ in ftkit.DataLoader(manager, range(3), epochs=1):
                 if not seen:  # These two calls end a heal.
                     state = {"progress": {"step": torch.tensor(50)}}
-                    local._script.receive({"state": state, "since": 0, "point": Point.DRAW.value})
+                    local._script.receive({"state": state, "since": 0, "point": LoopPoint.DRAW.value})
                     local._rounds.received = True
                 seen.append(int(progress["step"]))
                 inner.step()

@@ -15,7 +15,7 @@ from torch import nn
 import ftkit
 from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
-from ftkit.local.handover import State
+from ftkit.local.handover import RoundStage
 from ftkit.runtime.features.batch_check import SLOTS
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.local.local_reference import Parts, train
@@ -575,7 +575,7 @@ def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas)
         with ftkit.DiLoCo(manager, model, inner, sync_every=1, fragment_sync_delay=None) as diloco:
             step(inner, torch.ones_like)
             rounds = diloco._rounds
-            while rounds.state is not State.GATHERED:
+            while rounds.state is not RoundStage.GATHERED:
                 rounds.wait()
         with pytest.raises(FtkitError, match="inside the context"):
             diloco.sync()

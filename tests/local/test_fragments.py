@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from ftkit.errors import ConfigError
-from ftkit.local.fragments import Schedule, fragments_of, partition
+from ftkit.local.fragments import FragmentSchedule, fragments_of, partition
 
 
 @given(st.integers(1, 200), st.integers(1, 12))
@@ -19,9 +19,9 @@ from ftkit.local.fragments import Schedule, fragments_of, partition
 def test_each_fragment_is_averaged_once_in_sync_every_steps(sync_every: int, fragments: int) -> None:
     if fragments > sync_every:
         with pytest.raises(ConfigError, match="at least the number of fragments"):
-            Schedule(sync_every, fragments)
+            FragmentSchedule(sync_every, fragments)
         return
-    schedule = Schedule(sync_every, fragments)
+    schedule = FragmentSchedule(sync_every, fragments)
     for first in range(3 * fragments):
         numbers = range(first, first + fragments)
         assert sorted(map(schedule.fragment, numbers)) == list(range(fragments))
@@ -29,9 +29,9 @@ def test_each_fragment_is_averaged_once_in_sync_every_steps(sync_every: int, fra
 
 
 def test_a_delay_must_end_before_the_next_round() -> None:
-    assert Schedule(7, 2, 2).delay == 2
+    assert FragmentSchedule(7, 2, 2).delay == 2
     with pytest.raises(ConfigError, match="less than 3, the number of inner steps"):
-        Schedule(7, 2, 3)
+        FragmentSchedule(7, 2, 3)
 
 
 @given(st.lists(st.integers(1, 30), min_size=1, max_size=7), st.integers(1, 3))

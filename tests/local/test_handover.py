@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from ftkit.local.handover import Handover, State
+from ftkit.local.handover import Handover, RoundStage
 
 DEADLINE_S = 60.0
 
@@ -81,4 +81,4 @@ def test_a_snapshot_is_withdrawn_when_a_quorum_has_to_form_first() -> None:
     rounds.tell(rounds.left)
     assert not rounds.requested
     rounds.wait_copied()
-    assert (rounds.state, rounds.requested, rounds.failed) == (State.RESTING, False, False)
+    assert (rounds.state, rounds.requested, rounds.failed) == (RoundStage.RESTING, False, False)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.local.fragments import Schedule, fragments_of
+from ftkit.local.fragments import FragmentSchedule, fragments_of
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from tests.local.local_reference import Parts, train
 
@@ -51,7 +51,9 @@ class Members:
         assert all(torch.equal(self.outers[0].values[p], o.values[p]) for o in self.outers)
         return self.outers[0].values[p].clone()
 
-    def train(self, steps: int, schedule: Schedule, inner_step: Callable) -> list[tuple[int, torch.Tensor]]:
+    def train(
+        self, steps: int, schedule: FragmentSchedule, inner_step: Callable
+    ) -> list[tuple[int, torch.Tensor]]:
         rounds: list[tuple[int, torch.Tensor]] = []
         since = 0
         for step in range(steps):
@@ -90,7 +92,9 @@ TABLE = {
 def test_two_fragments_match_the_published_values(delay: int, alpha: float, keep_overlap: bool) -> None:
     """Both parameters begin at 1, each inner step subtracts 2, and SGD of lr 2 steps G every 3 steps."""
     members = Members([torch.ones(1), torch.ones(1)], 2, sgd(2.0), alpha=alpha, keep_overlap=keep_overlap)
-    rounds = members.train(15, Schedule(6, 2, delay), lambda member, step, model: [p.sub_(2) for p in model])
+    rounds = members.train(
+        15, FragmentSchedule(6, 2, delay), lambda member, step, model: [p.sub_(2) for p in model]
+    )
     first, second, local = TABLE[delay, alpha, keep_overlap]
     for p, expected in enumerate((first, second)):
         found = [g.item() for q, g in rounds if q == p]
@@ -125,7 +129,7 @@ def test_a_replica_matches_the_published_values_step_by_step(delay: int, alpha: 
             p.sub_(2)
 
     members = Members([torch.ones(1), torch.ones(1)], 2, sgd(2.0), alpha=alpha, keep_overlap=False)
-    members.train(16, Schedule(6, 2, delay), inner_step)
+    members.train(16, FragmentSchedule(6, 2, delay), inner_step)
     expected = [[1.0, 1.0]]
     for step in range(1, 16):
         expected.append([value - 2 for value in expected[-1]])
@@ -161,7 +165,7 @@ def test_replicas_are_bitwise_equal_to_the_reference(
     options = {"sync_every": 12, "delay": delay}
     models, expected = train(start, inner_step, outer_step, members=num, steps=40, **options)
     members = Members(start, num, lambda outer, _: Nesterov(outer))
-    rounds = members.train(40, Schedule(12, fragments, delay), inner_step)
+    rounds = members.train(40, FragmentSchedule(12, fragments, delay), inner_step)
     assert [p for p, _ in rounds] == [p for p, _ in expected]
     assert all(torch.equal(a, b) for (_, a), (_, b) in zip(rounds, expected, strict=True))
     for mine, theirs in zip(members.models, models, strict=True):
@@ -188,7 +192,7 @@ def test_updates_below_the_precision_of_the_model_accumulate(averages: bool, del
     members = Members(start, 2, sgd(1.0), averages=averages)
     rounds = members.train(
         2 * 8,
-        Schedule(2, 1, delay),
+        FragmentSchedule(2, 1, delay),
         lambda member, step, model: ([p.add_(member * (step % 2) / 128) for p in model]),
     )
     expected = [1 + n / 256 for n in range(1, 9)] if not delay else [1 + n / 256 for n in range(8)]
@@ -284,11 +288,11 @@ def test_a_joiner_continues_bitwise_equal(outer: Callable) -> None:
     """The transferred state contains everything that the next round depends on."""
     old, new = (Members([torch.ones(5), torch.ones(2)], 1, outer) for _ in range(2))
     step = lambda member, step, model: [p.mul_(0.9) for p in model]  # noqa: E731
-    old.train(7, Schedule(2, 2), step)
+    old.train(7, FragmentSchedule(2, 2), step)
     new.outers[0].load_state_dict(copy.deepcopy(old.outers[0].state_dict()))
     new.outers[0].copy_to_model()
     old.outers[0].copy_to_model()
-    found = [members.train(8, Schedule(2, 2), step) for members in (old, new)]
+    found = [members.train(8, FragmentSchedule(2, 2), step) for members in (old, new)]
     assert all(torch.equal(a, b) for (_, a), (_, b) in zip(*found, strict=True))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.core.script import Do, Script
-from ftkit.core.script_states import TRANSITIONS, Event, State
+from ftkit.core.script_states import TRANSITIONS, ScriptEvent, State
 from ftkit.core.trainer_script import TrainerScript
 from tests.simulation.script import Replica, simulate
 from tests.simulation.seeds import commit
@@ -57,9 +57,9 @@ def ignoring(event, handle=Script._handle):
 
 
 BUGS = {
-    "a repeated head is called a head": ("state", ignoring(Event.JOB_IS_AHEAD)),
-    "an example is called a repeated head": ("state", ignoring(Event.EXAMPLE_BEGAN)),
-    "a tail is called a data loop": ("state", ignoring(Event.DATA_ENDED)),
+    "a repeated head is called a head": ("state", ignoring(ScriptEvent.JOB_IS_AHEAD)),
+    "an example is called a repeated head": ("state", ignoring(ScriptEvent.EXAMPLE_BEGAN)),
+    "a tail is called a data loop": ("state", ignoring(ScriptEvent.DATA_ENDED)),
     "a repeated head changes the weights again": ("once", omitting(Script.begin_epoch, Do.PROTECT)),
     "a failed step is not undone": ("once", after(Script.abort, Script.keep)),
     "a failed step returns only to its last batch": (
@@ -75,7 +75,7 @@ BUGS = {
         "once",
         after(Script.save, lambda s: vars(s).update(is_tail_saved=False, has_tail_mark=False)),
     ),
-    "an epoch is never stale": ("once", ignoring(Event.JOB_MOVED)),
+    "an epoch is never stale": ("once", ignoring(ScriptEvent.JOB_MOVED)),
     "a heal forgets which loops the script has passed": (
         "once",
         after(Script.load, lambda s: vars(s).update(_to_pass=set(s._ended))),
@@ -102,7 +102,7 @@ def test_a_planted_bug_is_found(name, monkeypatch):
     assert found.value.invariant == invariant
 
 
-@pytest.mark.parametrize("event", [Event.EXAMPLE_ENDED, Event.EPOCH_LEFT])
+@pytest.mark.parametrize("event", [ScriptEvent.EXAMPLE_ENDED, ScriptEvent.EPOCH_LEFT])
 def test_the_table_refuses_what_follows_a_lost_event(event, monkeypatch):
     monkeypatch.setattr(Script, "_handle", ignoring(event)["_handle"])
     monkeypatch.setattr(Replica, "expect", lambda *_: None)
