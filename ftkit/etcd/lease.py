@@ -57,6 +57,7 @@ class LeaseKeeper:
 
         The value comes from `time.monotonic()`. It is 0 until a request has succeeded.
         """
+        self._heard_since_boot = -math.inf
         self._etcd = etcd
         self._ttl_s = ttl_s
         self._recent_s, self._recent_at = recent_s, -math.inf
@@ -124,6 +125,11 @@ class LeaseKeeper:
             self._wake.wait(max(0.2, self._period_s - (time.monotonic() - began)))
             self._wake.clear()
 
+    @property
+    def unheard_s(self) -> float:
+        """The seconds since `heard`, including a hibernation, during which the monotonic clock stops."""
+        return _since_boot() - self._heard_since_boot
+
     def _renew_recent(self) -> None:
         sent = time.monotonic()
         if not (self.recent_id and self._etcd.keep_alive(self.recent_id, timeout_s=max(1.0, self._period_s))):
@@ -136,9 +142,9 @@ class LeaseKeeper:
     def _renew(self) -> None:
         if self._recent_s and time.monotonic() >= self._recent_at + _RECENT_PERIOD_S:
             self._renew_recent()
-        sent = time.monotonic()
+        sent, since_boot = time.monotonic(), _since_boot()
         if self.id and self._etcd.keep_alive(self.id, timeout_s=max(1.0, self._period_s)):
-            self.heard = sent
+            self.heard, self._heard_since_boot = sent, since_boot
             self._round_trips.append(time.monotonic() - sent)
             return
         if self._closed.is_set():
@@ -149,10 +155,14 @@ class LeaseKeeper:
                 "the etcd lease was lost, so etcd has deleted this replica's registration; "
                 "requesting a new lease"
             )
-        sent = time.monotonic()
+        sent, since_boot = time.monotonic(), _since_boot()
         self.id = self._etcd.grant(self._ttl_s)
-        self.heard = sent
+        self.heard, self._heard_since_boot = sent, since_boot
         if self._closed.is_set():
             self._etcd.revoke(self.id)
             return
         self._on_new()
+
+
+def _since_boot() -> float:
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
-from ftkit.core.model import FRESH, Policy, Record
+from ftkit.core.model import FRESH, Policy, Record, number_by_time
 from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import (
     ConfigError,
@@ -283,7 +283,7 @@ class Membership(Closing):
         """Return why a quorum that was entered under `lease` may have been replaced unnoticed, or ""."""
         self._check_process()
         # A new lease changes the id before the time, so the time must be read first.
-        is_late = time.monotonic() >= self._core.lease.heard + self._settings.lease_ttl
+        is_late = self._core.lease.unheard_s >= self._settings.lease_ttl
         if is_late or self._core.member.silent:
             return f"{self.name} was suspended, or has had no contact with etcd for lease_ttl"
         return "" if self._core.lease.id == lease else f"{self.name} has lost its lease"
@@ -353,7 +353,8 @@ class Membership(Closing):
             version=FRESH,
             failed="" if quorum is None else quorum.why_ended,
             trains_since=None if quorum is None else 0,  # Only a first quorum waits for `expected_replicas`.
-            resumed=seen.quorum is None,  # I9: an empty etcd may have lost earlier ids, so use the clock.
+            # I9: etcd may have lost ids, or come from a backup, so every id keeps up with the clock.
+            resumed=seen.quorum is None or number_by_time(time.time()) > seen.quorum.id + 1,
         )
         self._core.feed_now(want)
 

@@ -12,7 +12,8 @@ from ftkit.cli.main import main
 from ftkit.core.model import JobConfig, Policy
 from ftkit.core.protocol import SCHEMA
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError, JobMismatch, Left, NameInUse, QuorumTimeout
-from ftkit.etcd.client import Etcd
+from ftkit.etcd import lease
+from ftkit.etcd.client import Etcd, Put
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.keeper.admission import Admission, own_config
@@ -208,3 +209,26 @@ def test_no_quorum_is_current_during_a_long_outage_of_etcd(own_etcd):
         b.close()
         own_etcd.start()
         assert agreed(a)[0].id > before[0].id
+
+
+def test_ids_keep_rising_after_etcd_is_restored_from_a_backup(join, etcd, job):
+    """The backup holds an old quorum, so counting on from it would repeat the ids of later ones."""
+    keys, ids, backup = JobKeys(job), [], None
+    with join("a") as membership:
+        for _ in range(5):
+            quorum = membership.wait(timeout_s=30)
+            backup = backup or etcd.get(keys.quorum).value
+            ids.append(quorum.id)
+            quorum.end()
+    etcd.txn([], [Put(keys.quorum, backup)])
+    assert join("a").wait(timeout_s=30).id > max(ids)
+
+
+def test_a_quorum_is_over_when_the_machine_wakes_from_hibernation(join, monkeypatch):
+    """The monotonic clock stops meanwhile, so by that clock the lease is still fresh."""
+    quorum, since_boot = join("a").wait(timeout_s=30), lease._since_boot
+    main_thread = threading.get_ident()  # It runs before the lease's thread does.
+    monkeypatch.setattr(
+        lease, "_since_boot", lambda: since_boot() + 60 * (threading.get_ident() == main_thread)
+    )
+    assert "suspended" in quorum.why_ended
