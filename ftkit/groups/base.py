@@ -5,15 +5,16 @@ when a session may be used. `configure` builds a session within a deadline, or f
 aborted. `abort` ends the session, and returns only when nothing can write to the tensors any more. Subclasses
 implement how a session is built and ended. This module knows nothing about votes or etcd.
 
-Launching a collective never raises because of the group's state. It returns a Work whose `wait()` raises
-`Aborted` after `abort()`, and `GroupError` after any other failure or if the group was never configured. The
-futures from `get_future()` fail in the same way.
+Launching a collective never raises because of the group's state. It returns a Work whose `wait()` returns
+only after a success. It raises `Aborted` after `abort()`, and `GroupError` after any other failure or if the
+group was never configured. The futures from `get_future()` fail in the same way.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -38,7 +39,7 @@ from ftkit.groups.torch_inside import (
     process_group_of,
     reduce_scatter_base,
 )
-from ftkit.groups.work import FailedWork
+from ftkit.groups.work import POLL_S, Batch, FailedWork
 from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
@@ -119,6 +120,10 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """Like `_build`, but called by `prepare` while the current torch process group is still in use."""
         return self._build(attempt)
 
+    def _attempt_at(self, build: Callable[[Attempt], Session], *place: Any) -> Attempt:
+        """Create an attempt to form the group. Unlike `build`, this runs on the caller's thread."""
+        return Attempt(build, *place)
+
     def configure(
         self, store: str | Store, prefix: str, rank: int, size: int, *, timeout_s: float | None = None
     ) -> None:
@@ -169,7 +174,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         with self._configuring:
             self._end_session("the process group is being reconfigured", gently=True)
             leftovers, self._leftovers = self._leftovers, []
-            attempt = Attempt(self._build, store, prefix, rank, size, timeout_s, leftovers)
+            attempt = self._attempt_at(self._build, store, prefix, rank, size, timeout_s, leftovers)
             with self._quorum_lock, self._lock:
                 if self._closed:
                     raise GroupError("the process group is closed")
@@ -199,7 +204,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         The arguments are the same as for `configure`. Pass the returned attempt to `adopt` to switch to the
         new group, or call its `discard` method.
         """
-        attempt = Attempt(self._build_ahead, store, prefix, rank, size, timeout_s, [])
+        attempt = self._attempt_at(self._build_ahead, store, prefix, rank, size, timeout_s, [])
         attempt.thread.start()
         return attempt
 
@@ -311,6 +316,12 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """Return the error that has made the current group unusable, or None if the group is healthy."""
         found = self._usable()
         return found if isinstance(found, GroupError) else None
+
+    def settle(self) -> Exception | None:
+        """Wait until all collectives that were launched have ended, and then return `errored()`."""
+        while (session := self._session) and session.pending and not self.errored():
+            time.sleep(POLL_S)
+        return self.errored()
 
     def session(self) -> Session:
         """Return the `Session` that wraps the current torch process group.
@@ -442,6 +453,27 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         self._check_peer(src)
         many = _many(tensors)
         return self._launch(lambda backend: backend.recv(many, src, tag), ("recv", src), tracked=False)
+
+    def exchange(self, *, send: Mapping[int, torch.Tensor], recv: Mapping[int, torch.Tensor]) -> Work:
+        """Send and receive tensors at once, as one operation. Each mapping has the peers' ranks as its keys.
+
+        NCCL runs a single `send` or `recv` only after the previous one has ended. Ranks that send to each
+        other, or in a ring, would therefore deadlock without this method.
+        """
+        if not (send or recv):
+            raise ConfigError("an exchange needs at least one tensor to send or receive")
+        for rank in (*send, *recv):
+            self._check_peer(rank)
+
+        def start(backend: Any) -> list[Work]:
+            receives = [backend.recv([tensor], rank, 0) for rank, tensor in recv.items()]
+            return receives + [backend.send([tensor], rank, 0) for rank, tensor in send.items()]
+
+        return self._launch(partial(self._batch, start), ("exchange", (*send,), (*recv,)), tracked=False)
+
+    def _batch(self, start: Callable[[Any], list[Work]], backend: Any) -> Work:
+        """Launch the sends and receives of `start` as one operation."""
+        return Batch(start(backend))
 
     def _check_peer(self, rank: int) -> None:
         """Raise ConfigError unless `rank` is another rank. gloo crashes the process on a send to itself."""

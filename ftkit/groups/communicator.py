@@ -21,6 +21,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -35,20 +36,32 @@ logger = logging.getLogger(__name__)
 _TURN_S = 0.1
 """How many seconds to wait for another thread's NCCL call, which normally takes microseconds."""
 
-_HANGS_S = 60.0
-"""The seconds that NCCL may take to abort a communicator.
+_LINGERS_S = 5.0
+"""The seconds after which an abort no longer holds up the process, once the GPU is idle.
 
-If the abort takes longer, the GPU is considered unusable and the process exits.
+Without cuMem host memory, as in a default Docker container, NCCL's abort stops the kernels and then waits
+until each connected rank of this host has aborted or died. A frozen or slow rank does neither.
 """
 
+_HANGS_S = 60.0
+"""The least time that the kernels get to end after an abort, in seconds. The process then exits."""
+
 _ABORTED = "the NCCL communicator was aborted"
+_LINGERS = (
+    "NCCL has stopped an aborted communicator's kernels, but has not freed it, probably because a rank on "
+    "this host is frozen or slow; this process continues meanwhile (docs/gpus.md#containers)"
+)
 
 
 class Communicator:
     """A thread-safe wrapper around one torch NCCL process group, for use after its ranks have connected."""
 
-    def __init__(self, backend: Any, device: torch.device, exclusion: Exclusion) -> None:
+    def __init__(
+        self, backend: Any, device: torch.device, exclusion: Exclusion, timeout_s: float = 0
+    ) -> None:
+        """Wrap `backend`. An abort may wait for the script's own kernels for `timeout_s`."""
         self.backend = backend
+        self._hangs_s = max(_HANGS_S, timeout_s)
         self._exclusion = exclusion
         self.running: set[object] = set()
         """A marker object for each NCCL operation that has begun to launch and has not yet succeeded."""
@@ -70,6 +83,7 @@ class Communicator:
         """The monotonic time at which the current launch of an operation began, or None between launches."""
         self.abort_begun = False
         self.abort_over = threading.Event()
+        """Set when an abort has ended all kernels. NCCL may still be waiting for other ranks."""
 
     def launch(self, start: Callable[[Any], Work]) -> Work:
         """Launch an operation by calling `start` with torch's process group.
@@ -134,21 +148,32 @@ class Communicator:
                 return
             self.abort_begun = True
             self._exclusion.request_abort(self)
-        TorchThread(self._abort_in_turn, "ftkit-nccl-abort").start()
+        TorchThread(self._abort_in_turn, "ftkit-nccl-turn").start()
 
     def _abort_in_turn(self) -> None:
         with self._exclusion.abort(self, is_idle=lambda: not self.running):
-            threading.Thread(target=self._end_process, name="ftkit-nccl-last-resort", daemon=True).start()
-            self._abort()
+            TorchThread(self._abort, "ftkit-nccl-abort").start()
+            if not self.abort_over.wait(min(_LINGERS_S, self._hangs_s)) and self._gpu >= 0:
+                TorchThread(self._go_on_when_idle, "ftkit-nccl-idle").start()
+            if not (self.abort_over.wait(self._hangs_s) or process_ends()):
+                self._end_process()
+
+    def _go_on_when_idle(self) -> None:
+        """End the wait for an abort as soon as the communicator can no longer launch or run a kernel."""
+        with self._calling:
+            pass  # An interrupted launch has returned, and all later ones see `abort_begun`.
+        with suppress(RuntimeError):
+            torch.cuda.synchronize(self._gpu)
+            if not self.abort_over.is_set():
+                logger.warning(_LINGERS)
+                self.abort_over.set()
 
     def _end_process(self) -> None:
-        """Exit the process if the abort hangs, so that the launcher can restart this replica."""
-        if self.abort_over.wait(_HANGS_S) or process_ends():
-            return
+        """Exit the process, so that the launcher can restart this replica."""
         logger.critical(
             "NCCL has not aborted a communicator within %g s, so the GPU is unusable and this process is "
             "exiting; check for GPU errors (dmesg, nvidia-smi) and network errors (NCCL_DEBUG=INFO)",
-            _HANGS_S,
+            self._hangs_s,
         )
         logging.shutdown()
         os._exit(1)
@@ -215,10 +240,6 @@ class NcclWork(Work):
         """Make the current stream, not the CPU, wait for the operation."""
         with self._communicator.freeing:
             self._inner.synchronize()
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        """Return torch's future for the result of the operation."""
-        return self._inner.get_future()
 
     def result(self) -> list[torch.Tensor]:
         """Return the output tensors."""

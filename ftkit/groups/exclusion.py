@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import ClassVar
 
 from ftkit.groups.threads import process_ends
 
@@ -43,6 +45,8 @@ makes that call after one round trip to a store.
 class Exclusion:
     """A lock that keeps NCCL aborts and initializations from overlapping with other NCCL calls on a GPU."""
 
+    _of_process: ClassVar[list[weakref.ref[Exclusion]]] = []
+
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._launching: list[object] = []
@@ -53,6 +57,7 @@ class Exclusion:
         self._script_has_nccl = False
         self._script_waits = 0
         """The number of `script_waits` blocks that are open."""
+        self._of_process.append(weakref.ref(self, self._of_process.remove))
 
     def _wait(self, until: Callable[[], object]) -> None:
         while not until():  # Some conditions change with time, and without a notification.
@@ -126,6 +131,12 @@ class Exclusion:
         """Wait until all requested aborts have ended. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._to_abort, timeout_s)
+
+    def wait_for_other_groups(self) -> None:
+        """Give the aborts of this process's other groups time to end, as when one quorum has ended all."""
+        for reference in tuple(self._of_process):
+            if (other := reference()) is not None and other is not self:
+                other.wait_for_aborts(_ABORT_S)
 
     @contextmanager
     def script_waits(self) -> Iterator[None]:

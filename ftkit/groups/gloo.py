@@ -15,12 +15,13 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
+from torch.distributed import Work
 
 from ftkit.config import gloo_interfaces
 from ftkit.config.addresses import check_gloo_interfaces
@@ -324,11 +325,20 @@ class ProcessGroupGloo(ProcessGroup):
             devices.extend(_make_device(host, name) for name in self._agree_on_interfaces(attempt))
             attempt.check()
             store = _LinkStore(attempt.link)
+            if attempt.size > 2:
+                attempt.link.set(f"confirms/{attempt.rank}", b"")
         torch_devices = [device.torch_device for device in devices]
         backend = gloo_backend(store, attempt.rank, attempt.size, torch_devices, self.timeout_s)
         for device in devices:
             sockets.close_on_exec(device.connections())
+        if attempt.size > 2:
+            _wait_for_peers(attempt)
         return _GlooSession(backend, devices, attempt)
+
+    def _launch(self, start: Callable[[Any], Work], kind: Hashable, *, tracked: bool = True) -> Work:
+        # Like a send, gloo's reduce-scatter has no future, and shows its outcome only to a blocking wait.
+        is_deferred = isinstance(kind, tuple) and kind[0].startswith("reduce_scatter")
+        return super()._launch(start, kind, tracked=tracked and not is_deferred)
 
     def _agree_on_interfaces(self, attempt: Attempt) -> list[str]:
         """Return the network interface for each gloo device that this rank should create.
@@ -342,6 +352,21 @@ class ProcessGroupGloo(ProcessGroup):
         else:
             number = int(attempt.link.get("devices"))
         return [self._interfaces[index % len(self._interfaces)] for index in range(number)]
+
+
+def _wait_for_peers(attempt: Attempt) -> None:
+    """Wait until all ranks have connected. If this rank closed its group earlier, they would all fail.
+
+    A rank of ftkit 0.7 does not confirm its connections. The others announce that they will, before gloo
+    publishes their address, which this rank has read by now. A lost store is no failure, because its host may
+    have left after all ranks had connected.
+    """
+    link, ranks = attempt.link, range(attempt.size)
+    with suppress(GroupError, RuntimeError):
+        link.set(f"connected/{attempt.rank}", b"")
+        for rank in ranks:
+            if rank != attempt.rank and link.has(f"confirms/{rank}"):
+                link.get(f"connected/{rank}")
 
 
 def _fds(devices: list[_Device]) -> list[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from time import monotonic
 from typing import Any
@@ -42,22 +43,29 @@ class HalvedWork(Work):
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the tensor holds the result; raise GroupError or Aborted if the reduction fails."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
+        self._advance(lambda: self._inner.wait(_left(until)))  # type: ignore[arg-type]
+        if self.in_stream_order:  # After `synchronize`, the second collective may still run or fail.
+            self._inner.wait(_left(until))  # type: ignore[arg-type]
+        return True
+
+    def synchronize(self) -> None:
+        """On a device, queue both collectives and make the current stream wait, without blocking the CPU."""
+        self._advance(lambda: self._inner.synchronize())
+
+    def _advance(self, wait: Callable[[], object]) -> None:
         if not self._turned:
-            self._wait(until)
+            wait()
             with self._session.writing:
                 if not self._turned:  # Another waiting thread may have launched it already.
                     self._check()
                     self._inner, self._turned = self._turn(), True
         if not self._done:
-            self._wait(until)
+            wait()
             with self._session.writing:
                 if not self._done:
                     self._check()
                     self._end()
                     self._done = True
-        elif until is not None:  # On a device, the collective may have failed since the last wait.
-            self._wait(until)
-        return True
 
     def _check(self) -> None:
         """Raise Aborted if the process group has been aborted.
@@ -67,15 +75,9 @@ class HalvedWork(Work):
         if self._session.aborted is not None:
             raise Aborted(self._session.aborted)
 
-    def _wait(self, until: float | None) -> None:
-        if until is None:
-            self._inner.wait()
-        else:
-            self._inner.wait(timedelta(seconds=max(0.001, until - monotonic())))
-
     @property
     def in_stream_order(self) -> bool:
-        """Return True if `wait()` blocks only the CUDA stream and not the CPU."""
+        """Return True if `synchronize()` blocks only the CUDA stream and not the CPU."""
         return in_stream_order(self._inner)
 
     def is_completed(self) -> bool:
@@ -97,3 +99,7 @@ class HalvedWork(Work):
     def result(self) -> list[torch.Tensor]:
         """Return a list that contains the reduced tensor."""
         return [self._tensor]
+
+
+def _left(until: float | None) -> timedelta | None:
+    return None if until is None else timedelta(seconds=max(0.001, until - monotonic()))

@@ -1,7 +1,6 @@
 """Provide process groups over NCCL (CUDA tensors), with a new communicator for each quorum.
 
-Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout blocks the CPU and
-confirms that the collective succeeded. ftkit therefore waits with a timeout before it commits a step.
+As with gloo, waiting for a collective blocks the CPU, and confirms that the collective has succeeded.
 
 torch's own watchdog terminates the process when a collective fails or times out. Here, a thread per
 communicator aborts the communicator instead, and the process is terminated only if the abort hangs.
@@ -20,6 +19,7 @@ import time
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
+from functools import cached_property, partial
 from typing import Any, cast
 
 import torch
@@ -38,6 +38,7 @@ from ftkit.groups.store import join_address, split_address
 from ftkit.groups.threads import TorchThread, process_ends
 from ftkit.groups.torch_inside import HashStore, TCPStore
 from ftkit.groups.work import FailedWork, StreamWork
+from transport.torch_inside import as_batch
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +103,9 @@ class _NcclSession(Session):
         # An idle communicator writes to no tensor, so the caller need not wait for its abort.
         return not communicator.running or communicator.abort_over.wait(0.01)
 
+    def at_rest(self) -> bool:
+        return not self._communicator.running or self._communicator.abort_over.is_set()
+
     def free(self) -> None:
         self.sever()
         super().free()
@@ -130,6 +134,9 @@ class _NcclSession(Session):
 class ProcessGroupNCCL(ProcessGroup):
     """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device.
 
+    While that is device 0, the choice is left until the group is first configured or its `device` is read.
+    The script may therefore call `torch.cuda.set_device` after this constructor.
+
     The `timeout_s` of `configure` limits only the wait for the other ranks to arrive. NCCL then gets two
     minutes to create its communicator. If the timeout passed to this constructor is longer, NCCL gets that
     time instead.
@@ -153,10 +160,9 @@ class ProcessGroupNCCL(ProcessGroup):
         if not torch.cuda.is_available():
             raise ConfigError("NCCL needs a CUDA device, and there is none; use ProcessGroupGloo")
         self._device = torch.device("cuda" if device is None else device)
-        if self._device == torch.device("cuda"):
-            self._device = torch.device("cuda", torch.cuda.current_device())
+        if self._device == torch.device("cuda") and (index := torch.cuda.current_device()):
+            self._device = torch.device("cuda", index)
         self._exclusion = Exclusion()
-        self._headroom = Headroom(self._device)
         self._init_s = max(self.timeout_s, _INIT_S)
         torch_nccl.prepare(self._init_s)
         why = torch_nccl.why_no_handle()
@@ -168,7 +174,17 @@ class ProcessGroupNCCL(ProcessGroup):
     @property
     def device(self) -> torch.device:
         """Return the GPU on which this group's collectives run."""
+        if self._device == torch.device("cuda"):
+            self._device = torch.device("cuda", torch.cuda.current_device())
         return self._device
+
+    @cached_property
+    def _headroom(self) -> Headroom:
+        return Headroom(self.device)
+
+    def _attempt_at(self, build: Callable[[Attempt], Session], *place: Any) -> Attempt:
+        _ = self._headroom  # This chooses the GPU, which only the caller's thread knows.
+        return super()._attempt_at(build, *place)
 
     def has_room_for_next(self) -> bool:
         """Return whether the GPU has the memory for a second communicator beside the script's peak."""
@@ -189,15 +205,18 @@ class ProcessGroupNCCL(ProcessGroup):
         if attempt.size > 1:
             attempt.meet()
         attempt.extend(self._init_s)
+        if self._device.type == "cuda":
+            self._exclusion.wait_for_other_groups()
         if not self.has_room_for_next():  # All ranks have arrived, so none needs the old communicator.
             attempt.sever_leftovers()
             self._wait_for_aborts(attempt)
         attempt.phase = _INITIALIZING.format(size=attempt.size)
         store = self._share_store(attempt) if attempt.size > 1 else HashStore()
         backend = torch_nccl.make_backend(store, attempt.rank, attempt.size, self._device, attempt.left_s())
-        communicator = Communicator(backend, self._device, self._exclusion)
+        communicator = Communicator(backend, self._device, self._exclusion, self.timeout_s)
         try:
-            with self._headroom.kept(lambda: attempt.given_up is None):
+            trains = is_ahead and (current := self._session) is not None and current.size > 1
+            with self._headroom.kept(lambda: attempt.given_up is None, by_launches=trains):
                 if is_ahead:
                     self._exclusion.reserve_for_init()
                 attempt.check()
@@ -242,9 +261,12 @@ class ProcessGroupNCCL(ProcessGroup):
         if isinstance(found, GroupError):
             return FailedWork(found)
         session = cast("_NcclSession", found)
+        if not session.pending:  # In training, this is the first launch of a step.
+            self._headroom.look()
         if kind not in session.kinds:
             session.kinds.add(kind)
-            self._headroom.make()
+            if self._headroom.is_short() and not self.settle():
+                self._headroom.make()
         work = session.launch(start, tracked=tracked)
         if _CUDA_ERROR in (session.error or ""):
             self._headroom.note_failure()
@@ -262,14 +284,10 @@ class ProcessGroupNCCL(ProcessGroup):
     def wait_for_device(self) -> None:
         """Wait until the GPU has finished all work that this process has launched on it."""
         if self._device.type == "cuda":
-            torch.cuda.synchronize(self._device)
+            torch.cuda.synchronize(self.device)
 
-    def barrier(self) -> Work:
-        """Start a barrier whose `wait()` blocks the CPU until all ranks have reached it."""
-        work = super().barrier()
-        if isinstance(work, StreamWork):
-            work.in_stream_order = False
-        return work
+    def _batch(self, start: Callable[[Any], list[Work]], backend: Any) -> Work:
+        return as_batch(backend, partial(start, backend))
 
     def _share_store(self, attempt: Attempt) -> TCPStore:
         """Return a TCPStore that connects the ranks of the new group.

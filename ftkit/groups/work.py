@@ -1,6 +1,7 @@
 """Define the Work objects that collectives return, which raise ftkit's errors and never wait forever.
 
-`wait()` raises `Aborted` after `abort()`, and `GroupError` after any other failure.
+`wait()` returns only if the operation has succeeded. It raises `Aborted` after `abort()`, and `GroupError`
+after any other failure.
 
 If a connection is lost while a message is partly received, gloo leaves the operation blocked until its
 timeout. The waits and futures in this module therefore do not rely on gloo alone: they also end as soon as an
@@ -21,12 +22,12 @@ import torch
 from torch.distributed import Work
 
 from ftkit.errors import GroupError
-from ftkit.groups.threads import TorchThread
+from ftkit.groups.threads import TorchThread, process_ends
 
 _SLICE_S = 0.02
 _SLICE = timedelta(seconds=_SLICE_S)
 
-_POLL_S = 5e-5
+POLL_S = 5e-5
 """The seconds between two polls of whether a device has finished a collective."""
 
 
@@ -49,6 +50,9 @@ class Owner(Protocol):
     def failed(self, message: str) -> GroupError:
         """Record a failed operation, and return the error that its caller should see."""
 
+    def at_rest(self) -> bool:
+        """Return True if no operation of the failed process group can write to a tensor any more."""
+
     def ended(self, work: Work) -> None:
         """Remove a collective from the pending list.
 
@@ -70,6 +74,25 @@ class _OwnedWork(Work):
         super().__init__()
         self._inner = inner
         self._owner = owner
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        """Return a future of the outputs. The future always completes, with the same errors as `wait`."""
+        return self._future
+
+    @cached_property
+    def _future(self) -> torch.futures.Future[Any]:
+        future: torch.futures.Future[Any] = torch.futures.Future()
+
+        def complete() -> None:
+            try:
+                outputs = self.result()
+            except GroupError as error:
+                future.set_exception(error)
+            else:
+                future.set_result(outputs)
+
+        TorchThread(complete, "ftkit-future").start()
+        return future
 
 
 class GroupWork(_OwnedWork):
@@ -97,10 +120,6 @@ class GroupWork(_OwnedWork):
     def is_completed(self) -> bool:
         """Return True if the collective has ended, successfully or not."""
         return self._inner.is_completed() or self._owner.released
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        """Return a future of the outputs. The future always completes, with the same errors as `wait`."""
-        return self._future
 
     @cached_property
     def _future(self) -> torch.futures.Future[Any]:
@@ -130,7 +149,8 @@ class GroupWork(_OwnedWork):
         return future
 
     def result(self) -> list[torch.Tensor]:
-        """Return the output tensors of a completed collective."""
+        """Wait for the collective, and return its output tensors."""
+        self.wait()
         return self._inner.result()
 
     def synchronize(self) -> None:
@@ -139,7 +159,7 @@ class GroupWork(_OwnedWork):
 
 
 class PeerWork(_OwnedWork):
-    """A pending send or receive between two ranks.
+    """A pending send, receive or reduce-scatter of gloo, whose outcome only a blocking wait reveals.
 
     In gloo, a wait that times out breaks the whole process group. A helper thread therefore waits without a
     timeout, and `wait` watches that thread.
@@ -147,16 +167,14 @@ class PeerWork(_OwnedWork):
 
     def __init__(self, inner: Work, owner: Owner) -> None:
         super().__init__(inner, owner)
-        self._ended: threading.Event | None = None
+        self._ended = threading.Event()
+        self._begun = threading.Lock()
         self._error: str | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the tensor is sent or received; raise GroupError or Aborted when that failed."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
-        if self._ended is None:
-            self._ended = threading.Event()
-            TorchThread(self._wait, "ftkit-peer-wait").start()
-        while not self._ended.wait(_SLICE_S):
+        while not self._watched().wait(_SLICE_S):
             if self._owner.released:
                 raise self._owner.failed("the operation never ended")
             if until is not None and monotonic() > until:
@@ -166,7 +184,6 @@ class PeerWork(_OwnedWork):
         return True
 
     def _wait(self) -> None:
-        assert self._ended is not None
         try:
             if not self._inner.wait():
                 self._error = "the operation was interrupted"
@@ -176,43 +193,66 @@ class PeerWork(_OwnedWork):
             self._ended.set()
 
     def is_completed(self) -> bool:
-        """Return True if the send or receive has ended. gloo reports the end only after a call of `wait`."""
-        return self._inner.is_completed() or self._owner.released
+        """Return True if the operation has ended, successfully or not."""
+        return self._watched().is_set() or self._owner.released
+
+    def _watched(self) -> threading.Event:
+        if self._begun.acquire(blocking=False):
+            TorchThread(self._wait, "ftkit-peer-wait").start()
+        return self._ended
 
     def source_rank(self) -> int:
         """Return the rank that sent the received tensor."""
         return self._inner.source_rank()
 
+    def result(self) -> list[torch.Tensor]:
+        """Wait for the operation, and return an empty list, because it works in place."""
+        self.wait()
+        return []
+
+
+class Batch(Work):
+    """Several of gloo's sends and receives, which have all begun."""
+
+    def __init__(self, parts: list[Work]) -> None:
+        super().__init__()
+        self._parts = parts
+
+    def wait(self, timeout: object = None) -> bool:
+        """Wait for each operation, and return False if one was interrupted."""
+        return all(part.wait() for part in self._parts)
+
 
 class StreamWork(_OwnedWork):
     """A collective on a device's stream, which may run long after its launch.
 
-    As in torch, `wait()` makes the current stream wait for the collective and returns immediately, before the
-    outcome is known. `wait(timeout)` blocks the CPU until the collective has ended. If that wait times out,
-    the collective keeps running.
+    An aborted kernel ends like a successful one. Unlike in torch, `wait` and the future therefore wait for
+    the device and confirm the result. A training step only orders its stream with `synchronize`, and confirms
+    all its collectives before the vote.
     """
 
     in_stream_order = True
-    """Whether `wait()` blocks only the CUDA stream. It is False for a barrier, which blocks the CPU too."""
+    """Whether `synchronize()` blocks only the CUDA stream."""
 
     def __init__(self, inner: Work, owner: Owner) -> None:
         super().__init__(inner, owner)
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Make the current CUDA stream wait for the collective.
+        """Block until the collective has succeeded; raise GroupError or Aborted if it has failed.
 
-        With a timeout, also block the CPU until the collective has ended, and raise GroupError if the time
-        runs out. Raise GroupError or Aborted if the collective has failed.
+        If `timeout` passes first, raise GroupError too. The collective then keeps running.
         """
-        if timeout is None and self.in_stream_order:
-            self.synchronize()
-        else:
-            until = inf if timeout is None else monotonic() + timeout.total_seconds()
+        until = inf if timeout is None else monotonic() + timeout.total_seconds()
+        try:
             while not self.has_ended():
                 if monotonic() > until:
                     raise GroupError("the collective did not end within the timeout passed to wait()")
-                sleep(_POLL_S)
+                sleep(POLL_S)
+        except GroupError:  # The caller may reuse the tensors, so the aborted kernel must have ended.
+            while monotonic() < until and not (self._owner.at_rest() or process_ends()):
+                sleep(_SLICE_S / 10)
+            raise
         return True
 
     def has_ended(self) -> bool:
@@ -243,20 +283,13 @@ class StreamWork(_OwnedWork):
         """Return True if the collective has ended on the device, successfully or not."""
         return self._is_well or self._inner.is_completed()
 
-    def get_future(self) -> torch.futures.Future[Any]:
-        """Return torch's own future for the collective.
-
-        torch marks the future as complete as soon as the collective is queued, even if the GPU is still
-        working. Waiting for the future blocks only a CUDA stream, not the CPU.
-        """
-        return self._inner.get_future()
-
     def result(self) -> list[torch.Tensor]:
-        """Return the output tensors."""
+        """Wait for the collective, and return its output tensors."""
+        self.wait()
         return self._inner.result()
 
     def synchronize(self) -> None:
-        """Make the current stream wait for the collective."""
+        """Make the current stream wait for the collective, whose outcome may not be known yet."""
         self._check()
         if not self._is_well:
             try:
@@ -266,9 +299,9 @@ class StreamWork(_OwnedWork):
 
 
 def in_stream_order(work: Work) -> bool:
-    """Return True if `work.wait()` only makes a CUDA stream wait, and does not block the CPU.
+    """Return True if `work.synchronize()` only makes a CUDA stream wait, and does not block the CPU.
 
-    Such a wait returns before it is known whether the collective succeeded.
+    Such a call returns before it is known whether the collective succeeded.
     """
     return bool(getattr(work, "in_stream_order", False))
 

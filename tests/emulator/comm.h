@@ -63,6 +63,8 @@ struct Comm {
   std::set<string> connected;              // the algorithms and the point-to-point directions
   std::map<string, int> num_launched;
   Clock::time_point proxies_started;
+  string host = getenv("NCCL_HOSTID") ?: "";
+  int proxy = -1;  // the locked file that keeps the aborts of this host's other ranks waiting
   int num_splits = 0;
   std::atomic<long> memory = 0;
   Comm* parent = nullptr;  // set while a split forms this communicator

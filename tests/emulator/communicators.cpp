@@ -2,6 +2,8 @@
 //
 // The emulation is as unforgiving as NCCL can be: no rank is notified when a peer dies, and using a freed
 // communicator terminates the process.
+#include <fcntl.h>
+#include <sys/file.h>
 #include <sys/syscall.h>
 
 #include <array>
@@ -32,6 +34,30 @@ bool connects_lazily() {
   return lazily;
 }
 
+// Without cuMem host memory, as in a default Docker container, the proxy's service thread runs until each
+// connected rank of this host has aborted or died, and an abort joins that thread (src/proxy.cc,
+// ncclProxyService). A rank holds the lock of its file while it is connected, so its death releases the lock.
+bool aborts_wait() {
+  static bool waits = !setting("NCCL_CUMEM_HOST_ENABLE", 1) || !setting("NCCL_CUMEM_ENABLE", 1);
+  return waits;
+}
+
+string proxy_file(Comm& comm, int rank) { return shared_file(comm.name + ".proxy." + comm.host + "." + to_string(rank)); }
+
+void connect_proxy(Comm& comm) {
+  if (!aborts_wait()) return;
+  comm.proxy = open(proxy_file(comm, comm.rank).c_str(), O_CREAT | O_RDWR | O_CLOEXEC, 0600);
+  flock(comm.proxy, LOCK_EX);
+}
+
+void wait_for_neighbors(Comm& comm) {
+  int own = std::exchange(comm.proxy, -1);
+  if (own < 0) return;
+  flock(own, LOCK_UN), close(own);
+  for (int rank = 0; rank < comm.size; rank++)
+    if (int file = open(proxy_file(comm, rank).c_str(), O_RDWR | O_CLOEXEC); file >= 0) flock(file, LOCK_SH), close(file);
+}
+
 // The initialization of one rank. It is created on the caller's thread and may run on another.
 struct Initialization {
   Caller caller = Caller::current();
@@ -52,6 +78,7 @@ struct Initialization {
       comm.allocate();
     }
     comm.proxies_started = Clock::now();
+    connect_proxy(comm);
     if (!lazily)
       for (auto algorithm : {"ring", "tree", "pat", "nvls"}) connect_algorithm(comm, algorithm);
     comm.bootstrap.gather(0);
@@ -166,7 +193,7 @@ int ncclCommDestroy(Comm* comm) {
   if (!comm) return SUCCESS;
   Activity activity(Activity::DESTROY, *comm);
   if (comm->used().state == IN_PROGRESS) return INVALID_ARGUMENT;
-  return release(*comm, "destruction"), SUCCESS;
+  return wait_for_neighbors(*comm), release(*comm, "destruction"), SUCCESS;
 }
 
 // A revocation stops the kernels as an abort does. It frees no memory, so it does not synchronize the device.
@@ -183,6 +210,7 @@ int ncclCommAbort(Comm* comm) {
   if (!comm) return SUCCESS;
   interrupt(*comm);
   at_group_end([comm] {
+    wait_for_neighbors(*comm);  // The thread only sleeps here, so the rules apply before and after.
     Activity activity(Activity::ABORT, *comm);
     release(*comm, "abort");
   });

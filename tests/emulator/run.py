@@ -12,6 +12,8 @@ The emulated NCCL follows the source of NCCL 2.29 and 2.30:
   for them, and a dead peer makes it wait until an abort. The size of a collective selects the algorithm.
 * Each call on a non-blocking communicator runs on a new thread and reports ncclInProgress.
 * An initialization, an abort and a destruction take time, and they wait for all work on the device.
+* With NCCL_CUMEM_HOST_ENABLE=0 or NCCL_CUMEM_ENABLE=0, an abort stops the kernels, and then waits until each
+  rank of its host has aborted or died. NCCL behaves like that in a default Docker container.
 * An initialization and each first use allocate memory until the communicator is freed. A device has 16 GiB in
   each process, which NCCL shares with torch's cache. If too little is free, the call fails on that rank.
 * NCCL_RUNTIME_CONNECT, NCCL_CUMEM_ENABLE, NCCL_COMM_BLOCKING and NCCL_LAUNCH_ORDER_IMPLICIT are read once per

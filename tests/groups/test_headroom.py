@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -84,6 +85,47 @@ def refilled(group: ProcessGroupNCCL, meet: Any) -> None:
 def test_the_script_may_fill_the_cache_again_during_an_initialization(run: Any) -> None:
     """Training continues for the seconds that NCCL needs, and NCCL allocates late."""
     assert all(run(refilled))
+
+
+def ahead(group: ProcessGroupNCCL, meet: Any, store: str) -> None:
+    meet()
+    os.environ["EMULATED_NCCL_INIT_MS"] = "1000"
+    empty, callers = torch.cuda.empty_cache, set()
+
+    def note_and_empty() -> None:
+        callers.add((threading.get_ident(), len(group.session().pending)))
+        empty()
+
+    fill_cache()
+    with mock.patch.object(torch.cuda, "empty_cache", note_and_empty):
+        attempt = group.prepare(store, "ahead", group.rank, 2, timeout_s=30)
+        pending = torch.ones(1, device="cuda")
+        while pending.item():
+            pending.fill_(not attempt.decided.is_set())
+            group.allreduce(pending).wait()
+        attempt.result()
+    assert callers == {(threading.get_ident(), 0)}
+    group.adopt(attempt)
+    assert count(group) == 2
+
+
+def test_beside_a_communicator_in_use_only_its_thread_empties_the_cache(run: Any) -> None:
+    """Behind a kernel that waits for a dead peer, the allocator's lock could freeze all Python threads."""
+    with closing(RendezvousStore()) as store:
+        assert all(run(ahead, store.address))
+
+
+def peak_is_reset(group: ProcessGroupNCCL, meet: Any) -> None:
+    meet()
+    held = [torch.empty(1024 * MIB, dtype=torch.uint8, device="cuda") for _ in range(15)]
+    del held
+    count(group)
+    torch.cuda.reset_peak_memory_stats()
+    assert not group.has_room_for_next()
+
+
+def test_the_scripts_peak_counts_although_the_script_has_reset_torchs_figure(run: Any) -> None:
+    assert all(run(peak_is_reset))
 
 
 def first_uses(group: ProcessGroupNCCL, meet: Any) -> None:

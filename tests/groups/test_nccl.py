@@ -86,10 +86,10 @@ def test_a_wait_that_times_out_leaves_the_collective_running(pair: Pair) -> None
     assert torch.equal(tensors[0], torch.full((3,), 2.0))
 
 
-def test_a_wait_without_a_timeout_does_not_block_the_cpu(pair: Pair) -> None:
+def test_synchronize_does_not_block_the_cpu(pair: Pair) -> None:
     """The current stream waits, so that what is launched next runs after the collective."""
     works = [group.allreduce(torch.ones(3)) for group in pair.groups]
-    assert works[0].wait()
+    works[0].synchronize()
     assert not works[0].is_completed()
     nccl_stand_in.device.finish(2)
     works[0].wait(LONG)

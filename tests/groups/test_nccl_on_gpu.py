@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import ftkit
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups import communicator, nccl
 from ftkit.groups.store import RendezvousStore
@@ -80,7 +82,7 @@ def one_stays_away(member: Member) -> None:
     if member.rank == 2:
         return member.wait_for_all("waited", 3)
     work = member.group.allreduce(torch.ones(2**16, device="cuda"))
-    assert work.wait(), "only the stream waits"
+    work.synchronize()
     with pytest.raises(GroupError, match="within the timeout"):
         work.wait(timedelta(seconds=0.1))
     assert member.group.errored() is None
@@ -204,3 +206,59 @@ def test_replicas_that_share_a_gpu_get_an_error_with_advice(tmp_path: Path) -> N
     ):
         told = world.run(meets_on_the_first_gpu, store.address, tmp_path)
     assert any("--devices-per-group" in text for text in told), told
+
+
+def one_freezes(place: Place, settings: dict[str, Any], folder: Path) -> Any:
+    communicator._HANGS_S, communicator._LINGERS_S = 3.0, 1.0
+    net = torch.nn.Linear(4, 1, device="cuda")
+    with ftkit.Manager(**settings) as manager:
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), lr=0.1))
+        for step in manager.steps(8):
+            if place.group == 2 and step == 3:
+                os.kill(os.getpid(), signal.SIGSTOP)
+            optimizer.zero_grad()
+            model(torch.ones(4, device="cuda")).sum().backward()
+            optimizer.step()
+        time.sleep(manager.settings.collective_timeout + 2)  # The abort is still waiting after its limit.
+        answer = manager.num_participants(), net.bias.item()
+    (folder / f"done.{place.group}").touch()
+    return answer
+
+
+@emulated
+def test_a_frozen_rank_ends_no_neighbor_although_their_aborts_wait_for_it(
+    tmp_path: Path, etcd_url: str
+) -> None:
+    """NCCL behaves like that in a default Docker container."""
+    with closing(World(tmp_path, etcd_url, groups=3, ranks=1, device="cuda")) as world:
+        world.run(abort_like_a_container)
+        frozen = world.processes[2]
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(
+                world.run, one_freezes, tmp_path, min_replicas=1, expected_replicas=3, timeout=10
+            )
+            wait_until(lambda: len([*tmp_path.glob("done.*")]) == 2 or running.done(), 90)
+            frozen.kill()
+            first, second, _ = running.result()
+    assert first == second
+    assert first[0] == 2
+
+
+def abort_like_a_container(place: Place, _: object) -> bool:
+    os.environ["NCCL_CUMEM_HOST_ENABLE"] = "0"
+    return True
+
+
+def chooses_its_gpu_late(place: Place, _: object, store: str) -> Any:
+    torch.cuda.set_device(0)
+    with nccl.ProcessGroupNCCL(timeout_s=30) as group:
+        torch.cuda.set_device(place.group)
+        group.configure(store, "late", place.group, 2)
+        group.allreduce(total := torch.ones(1, device="cuda")).wait()
+        return group.device.index, total.item()
+
+
+def test_a_script_may_set_its_device_after_it_has_created_the_group(tmp_path: Path) -> None:
+    """torchft's group allows that. All ranks would otherwise stay on GPU 0."""
+    with closing(World(tmp_path, "", groups=2, ranks=1)) as world, closing(RendezvousStore()) as store:
+        assert world.run(chooses_its_gpu_late, store.address) == [(0, 2), (1, 2)]

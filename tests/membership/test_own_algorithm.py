@@ -24,13 +24,13 @@ def start(own_etcd, tmp_path):
     variables = {"FTKIT_ETCD": own_etcd.url, "FTKIT_TOKEN": "a-secret", "FTKIT_LEASE_TTL": "2"}
     environment = {**os.environ, **variables, "OMP_NUM_THREADS": "1"}
 
-    def one(script, name, argument):
+    def one(script, name, argument, **more):
         log, words = (
             tmp_path / f"{name}.log",
             [sys.executable, str(ROOT / "examples" / script), name, argument],
         )
         with log.open("w") as out:
-            process = subprocess.Popen(words, stdout=out, stderr=subprocess.STDOUT, env=environment)
+            process = subprocess.Popen(words, stdout=out, stderr=subprocess.STDOUT, env=environment | more)
         stack.enter_context(process)
         stack.callback(process.kill)
         return process, lambda: log.read_text(encoding="utf-8")
@@ -48,7 +48,8 @@ def test_the_page_shows_the_examples_as_they_are():
 
 
 @pytest.mark.slow
-def test_the_service_tracks_its_peers_through_a_kill(start):
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_the_service_tracks_its_peers_through_a_kill(start, device):
     (a, _), (_, output) = start("peers.py", "a", "url-a"), start("peers.py", "b", "url-b")
     wait_until(lambda: output().endswith("{'a': 'url-a', 'b': 'url-b'} \n"))
     a.kill()
@@ -97,3 +98,22 @@ def test_all_members_of_the_gossip_example_reach_the_end(start):
     for process, output in members:
         assert process.wait(100) == 0, output()
         assert output().endswith("step 300: loss 0.000000\n")
+
+
+@pytest.mark.slow
+@pytest.mark.gpu
+@pytest.mark.timeout(300)
+def test_the_gossip_example_trains_over_nccl_through_a_kill(start):
+    """Single sends and receives would deadlock there, and an aborted exchange must not reach the weights."""
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
+    members = [
+        start("gossip.py", name, str(10**9), CUDA_VISIBLE_DEVICES=gpu)
+        for name, gpu in zip("ab", gpus, strict=False)
+    ]
+    (victim, _), (_, output) = members
+    wait_until(lambda: any(re.search("to 2 members.*step ", said(), re.S) for _, said in members), 200)
+    victim.kill()
+    wait_until(
+        lambda: re.search("has ended.*to 1 members.*step ", output().rpartition("2 members")[2], re.S), 60
+    )
+    assert float(re.findall(r"serving (\S+)", output())[-1]) == pytest.approx(8, abs=0.01)

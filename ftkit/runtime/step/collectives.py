@@ -304,7 +304,7 @@ class Collectives:
         try:
             for call, work in works:
                 if work is not None and _waits_in_stream(call, work):
-                    work.wait()
+                    work.synchronize()
             for call, work in works:
                 if work is not None and (call.held or not in_stream_order(work)):
                     _wait(work, running)
@@ -515,11 +515,11 @@ def _is_ordered(call: Collective) -> bool:
 
 
 def _waits_in_stream(call: Collective, work: Work) -> bool:
-    """Return whether `work.wait()` should be called early, before the CPU blocks on any all-reduce.
+    """Return whether to call `work.synchronize()` early, before the CPU blocks on any all-reduce.
 
-    On a GPU, `work.wait()` blocks the CUDA stream but not the CPU. Some gradient buckets are reduced by two
-    collectives, and `wait` launches the second one. Without the early call, the CPU would wait twice for such
-    a bucket. Other buckets do not need the early call.
+    On a GPU, that call blocks the CUDA stream but not the CPU. Some gradient buckets are reduced by two
+    collectives, and the call launches the second one. Without it, the CPU would wait twice for such a
+    bucket. Other buckets do not need the early call.
     """
     return in_stream_order(work) and (not call.held or isinstance(work, HalvedWork))
 

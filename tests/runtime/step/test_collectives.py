@@ -92,6 +92,9 @@ class Ended:
         self.is_aborting = self.released = False
         self.backend = None
 
+    def at_rest(self) -> bool:
+        return True
+
     def problem(self) -> GroupError | None:
         return self.error
 
