@@ -107,9 +107,10 @@ def install() -> dict[str, str]:
     """
     if (known := sys.modules.get("torchft")) is not None and not hasattr(known, "install"):
         raise ConfigError("torchft has already been imported; call ftkit.torchft.install() before that")
-    if DIRECTORY not in sys.path:
+    if DIRECTORY not in sys.path:  # A process that is started with `spawn` inherits the path.
         sys.path.insert(0, DIRECTORY)
-    importlib.import_module("torchft")
+    if known is None:
+        importlib.import_module("ftkit.torchft.switch").replace_torchft()
     return with_torchft(child_environment())
 
 

@@ -1,6 +1,6 @@
 """Wrap ftkit's process groups in real torch groups that take torchft's calls.
 
-A manager takes the wrapped group, so none of this code runs in a training step.
+A manager takes the wrapped group, so this code runs only for the script's own collectives.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partialmethod
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, Protocol
 
 import torch
 import torch.distributed as dist
@@ -24,9 +24,13 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import base, gloo, nccl
 from ftkit.groups.store import RendezvousStore, split_address
 from ftkit.groups.torch_inside import Store, TCPStore
+from ftkit.groups.work import FailedWork
 from ftkit.runtime.state.tree import tensors_in
+from ftkit.torchft.overrides import warn_of_overrides
 
 _MINUTE = timedelta(seconds=60)
+
+OnError = Callable[[Exception], None]
 
 
 class TorchGroupError(GroupError, RuntimeError):
@@ -37,13 +41,26 @@ class RendezvousTimeoutError(TorchGroupError, TimeoutError):
     """The members of a new group have not all arrived in time."""
 
 
+class Owner(Protocol):
+    """What a group needs from the manager that it was given to."""
+
+    def lend_group(self) -> bool:
+        """Prepare the current step for a collective of the script. Return False if no step is running."""
+
+    def errored(self) -> Exception | None:
+        """Return the first error of the current step."""
+
+    def report_error(self, e: Exception) -> None:
+        """Fail the current step."""
+
+
 class Works(dist.Work):
     """A torch `Work` that ends when all the given operations have ended.
 
     With `on_error`, a failure does not raise, and that function receives the error.
     """
 
-    def __init__(self, *parts: Any, on_error: Callable[[Exception], None] | None = None) -> None:
+    def __init__(self, *parts: Any, on_error: OnError | None = None) -> None:
         super().__init__()
         self._parts = parts
         self._on_error = on_error
@@ -64,28 +81,26 @@ class Works(dist.Work):
                 part.wait(timeout or None)
         return True
 
+    def synchronize(self) -> None:
+        """Wait as `wait` does. A stream that waited alone could not tell an abort from a success."""
+        self.wait()
+
+    block_current_stream = synchronize
+
+    def is_completed(self) -> bool:
+        """Return True if all operations have ended, successfully or not."""
+        return all(part.is_completed() for part in self._parts)
+
     def get_future(self) -> Future[Any]:
         """Return a future of the list of the operations' output tensors."""
-        futures = [_future_of(part) for part in self._parts]
+        futures = [part.get_future() for part in self._parts]
 
         def outputs(_: object) -> list[torch.Tensor]:
             with self._reporting():
                 return list(tensors_in([one.value() for one in futures]))
             return []
 
-        # Only a single future keeps the order of its CUDA streams.
-        return (futures[0] if len(futures) == 1 else torch.futures.collect_all(futures)).then(outputs)
-
-
-def _future_of(work: Any) -> Future[Any]:
-    """Return a work's future. gloo has none for its reduce-scatter, so the call then waits for the work."""
-    try:
-        return cast(Future[Any], work.get_future())
-    except RuntimeError:
-        done: Future[Any] = Future()
-        Works(work).wait()
-        done.set_result([])
-        return done
+        return torch.futures.collect_all(futures).then(outputs)
 
 
 @dataclass
@@ -138,6 +153,7 @@ class ProcessGroupWrapper(ProcessGroup):
 
     _kind: ClassVar[type[base.ProcessGroup]] = gloo.ProcessGroupGloo
     supports_reconfigure = True
+    _manager: Owner | None = None
 
     def __init__(self, timeout: timedelta | float = _MINUTE, pg: Any = None) -> None:
         super().__init__()
@@ -156,6 +172,10 @@ class ProcessGroupWrapper(ProcessGroup):
     @property
     def _wraps_wrapper(self) -> bool:
         return self.parent is not self._group
+
+    def _owner_in_step(self) -> Owner | None:
+        """Return the group's manager if it is within a step, which then depends on this group."""
+        return self._manager if self._manager is not None and self._manager.lend_group() else None
 
     def __enter__(self) -> ProcessGroupWrapper:
         return self
@@ -221,15 +241,19 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def rank(self) -> int:
         """Return this process's rank in the current group."""
+        self._owner_in_step()
         return self._group.rank
 
     def size(self) -> int:
         """Return the number of ranks in the current group."""
+        self._owner_in_step()
         return self._group.size
 
     def errored(self) -> Exception | None:
-        """Return the error that has made the current group unusable, if any."""
-        error = self._group.errored()
+        """Return the error that has made the current group unusable, if any. With NCCL, wait for the GPU."""
+        error = self._group.errored() if self._group.takes_host_tensors else self._group.settle()
+        if self._manager is not None:  # It may already have formed the next quorum's group.
+            error = error or self._manager.errored()
         return error and RuntimeError(f"the process group is aborted: {error}")
 
     def abort(self, errored: bool = True) -> None:
@@ -243,8 +267,23 @@ class ProcessGroupWrapper(ProcessGroup):
         if store is not None:
             store.close()
 
+    def _begin(
+        self, launch: Callable[..., Any], *calls: Sequence[Any], on_error: OnError | None = None
+    ) -> dist.Work:
+        """Call `launch` with each list of arguments.
+
+        torchft's NCCL group does not raise when a peer dies. Within a manager's step, a failure on NCCL
+        therefore only fails the step.
+        """
+        manager = self._owner_in_step()
+        if manager is not None and not self._group.takes_host_tensors:
+            on_error = on_error or manager.report_error
+        if manager is not None and (error := manager.errored()):  # The peers may have skipped other calls.
+            return Works(FailedWork(GroupError(f"the step has failed: {error}")), on_error=on_error)
+        return Works(*(launch(*arguments) for arguments in calls), on_error=on_error)
+
     def _call(self, collective: str, *args: Any, opts: Any = None) -> dist.Work:
-        return Works(self._group.call_backend(collective, *args, *([] if opts is None else [opts])))
+        return self._begin(self._group.call_backend, (collective, *args, *([] if opts is None else [opts])))
 
     allgather: Any = partialmethod(_call, "allgather")
     allreduce: Any = partialmethod(_call, "allreduce")
@@ -259,28 +298,30 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def broadcast_one(self, tensor: torch.Tensor, root: int) -> dist.Work:
         """Copy the tensor of rank `root` to all ranks."""
-        return Works(self._group.broadcast(tensor, root))
+        return self._begin(self._group.broadcast, (tensor, root))
 
     def allgather_into_tensor_coalesced(
         self, output_tensors: Sequence[torch.Tensor], input_tensors: Sequence[torch.Tensor], opts: Any = None
     ) -> dist.Work:
         """Gather each input of all ranks into the output of the same index."""
-        return Works(*map(self._group.allgather_into_tensor, output_tensors, input_tensors))
+        return self._begin(
+            self._group.allgather_into_tensor, *zip(output_tensors, input_tensors, strict=True)
+        )
 
     def reduce_scatter_tensor_coalesced(  # type: ignore[override]  # torchft has other keywords.
         self, output_tensors: Sequence[torch.Tensor], input_tensors: Sequence[torch.Tensor], opts: Any
     ) -> dist.Work:
         """Reduce each input across all ranks, and give this rank its chunk of the result."""
         pairs = zip(output_tensors, input_tensors, strict=True)
-        return Works(*(self._group.reduce_scatter_tensor(*pair, opts.reduceOp) for pair in pairs))
+        return self._begin(self._group.reduce_scatter_tensor, *((*pair, opts.reduceOp) for pair in pairs))
 
     def send(self, tensors: list[torch.Tensor], dst_rank: int, tag: int = 0) -> dist.Work:
         """Send a tensor to another rank."""
-        return Works(self._group.send(tensors, dst_rank, tag))
+        return self._begin(self._group.send, (tensors, dst_rank, tag))
 
     def recv(self, tensors: list[torch.Tensor], src_rank: int, tag: int = 0) -> dist.Work:
         """Receive a tensor from another rank, in place."""
-        return Works(self._group.recv(tensors, src_rank, tag))
+        return self._begin(self._group.recv, (tensors, src_rank, tag))
 
 
 class ProcessGroupGloo(ProcessGroupWrapper):
@@ -330,7 +371,14 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
         """Reduce each tensor in place. After an error, their values are undefined."""
         if self._error is not None:
             return Works(on_error=self.report_error)
-        return Works(self._group.call_backend("allreduce", tensors, opts), on_error=self.report_error)
+        return self._begin(self._group.call_backend, ("allreduce", tensors, opts), on_error=self.report_error)
+
+
+def give_to(manager: Owner, group: object) -> None:
+    """Tell one of torchft's groups, and the groups that it wraps, which manager configures them."""
+    while isinstance(group, ProcessGroupWrapper):
+        warn_of_overrides(group, "its manager uses the connections directly")
+        group._manager, group = manager, group.parent
 
 
 def unwrapped(group: Any) -> Any:

@@ -21,7 +21,9 @@ from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.settings import etcd_settings
 from ftkit.local import diloco, local_sgd
 from ftkit.manager import Manager, register_with_job, state_of
+from ftkit.torchft.overrides import warn_of_overrides
 
+_OWN_WAY = "its local training runs the rounds on a thread of its own"
 _POLL_S = 0.05
 _ETCD_S = 5.0
 
@@ -55,6 +57,8 @@ class _JoinsInFirstStep(diloco.DiLoCo):
     def __enter__(self) -> Any:
         if self._begun or self._is_pending:
             return super().__enter__()
+        warn_of_overrides(self, _OWN_WAY, "sync")
+        warn_of_overrides(self._manager, _OWN_WAY, "allreduce should_commit start_quorum")
         self._is_pending = True
         for optimizer in self._inner:
             # A hook could not join, because that adds hooks while torch iterates over them.

@@ -17,12 +17,23 @@ from ftkit.groups.quantized import Quantize
 from ftkit.manager import allow_other_group, restricted, state_of, wait_for_group, wrapper_interface
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
+from ftkit.telemetry.audible import AboutResult
 from ftkit.torchft.arguments import NOT_NEEDED, ignored_variables, keywords, translate
-from ftkit.torchft.groups import unwrapped
+from ftkit.torchft.groups import give_to, unwrapped
+from ftkit.torchft.overrides import warn_of_overrides
 from ftkit.torchft.store import meet_at_store
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
+
+GROUPS = "parameter groups"
+"""The name of the state that the switch's optimizer registers for itself."""
+
+_NO_STATE = AboutResult(
+    "this replica had to receive its peers' state, but the script has registered none, so the replicas may "
+    "now train different weights. Pass load_state_dict and state_dict to the Manager, or call "
+    "register_state_dict_fn; torchtitan does so only if its checkpoints are enabled"
+)
 
 _OPERATIONS = {
     dist.ReduceOp.MAX: torch.maximum,
@@ -39,7 +50,9 @@ class Manager(ours.Manager):
     def __init__(self, *first: Any, **given: Any) -> None:
         """Translate renamed arguments, and log the arguments and variables that have no effect."""
         settings = translate(first, given, is_switched=self._is_switched)
-        settings["pg"] = unwrapped(settings.get("pg"))
+        group = settings.get("pg")
+        self._group = settings["pg"] = unwrapped(group)
+        self._has_lent_group = False
         with meet_at_store(settings) as address:
             super().__init__(**settings | address)
         allow_other_group(self)  # torchft scripts also pass NCCL to DiLoCo.
@@ -55,11 +68,37 @@ class Manager(ours.Manager):
             logger.info("the timeout of checkpoint_transport is not needed: `heal_timeout` limits a heal")
         for message in ignored_variables(is_switched=self._is_switched):
             self._warn(message)
+        give_to(self, group)
+        if self._group is not None:
+            warn_of_overrides(self._group, "its manager also sums with other collectives", "allreduce")
+        if isinstance(settings.get("transport"), str):
+            warn_of_overrides(settings["transport"], "its manager has a transport of its own")
+        warn_of_overrides(self, "its manager is built differently", "")
+        self.on_heal(self._check_state)
+        self.on_vote(self._confirm_group)
+        self.on_abort(self._take_group_back)
+
+    def _confirm_group(self) -> None:
+        """Fail the step unless all collectives of the script have succeeded, whether or not it has waited."""
+        if self._has_lent_group and self._group and not self.errored() and (error := self._group.settle()):
+            self.report_error(error)
+        self._take_group_back()
+
+    def _take_group_back(self) -> None:
+        self._has_lent_group = False
+
+    def _check_state(self) -> None:
+        if not self._has_state():
+            self._warn(_NO_STATE)
+
+    def _has_state(self) -> bool:
+        """Return whether the script has registered any state for a joining replica."""
+        return any(not name.startswith(("ftkit", GROUPS)) for name in state_of(self).names)
 
     def _warn(self, message: str) -> None:
         if message not in self._warned:
             self._warned.add(message)
-            logger.warning("%s", message)
+            logger.warning(message)
 
     def allreduce(
         self,
@@ -134,9 +173,22 @@ class Manager(ours.Manager):
     def wait_quorum(self) -> None:
         """Wait until the manager's process group is ready, so that the script can use it in this step.
 
-        If the group cannot form, the quorum fails, and the operations of the group raise GroupError.
+        If the group cannot form, the quorum fails, and the operations of the group raise GroupError. ftkit
+        cannot redo the script's collectives, so from this call on, the loss of a peer fails the step.
         """
-        wait_for_group(self)
+        if not self.lend_group():
+            wait_for_group(self)
+
+    def lend_group(self) -> bool:
+        """Prepare the current step for the script's own collectives. Return False if no step is running."""
+        steps = wrapper_interface(self)
+        if not steps.in_step or state_of(self).beside_training:
+            return False
+        if not self._has_lent_group:
+            self._has_lent_group = True
+            steps.ask(lambda _: None, binds=True)
+            wait_for_group(self)
+        return True
 
     def should_commit(self, timeout: object = None) -> bool:
         """Agree with the other replicas on whether the step succeeded, and return True if it did.
