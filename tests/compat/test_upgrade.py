@@ -30,6 +30,7 @@ RELEASES = {
     "c038b4f": 5,
     "69c09069": 5,
     "8be1f649": 5,
+    "0c7ce78b": 6,
 }
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
@@ -260,7 +261,7 @@ def upgrade_with_a_full_restart(release, start):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("release", [LAST], indirect=True)
+@pytest.mark.parametrize("release", ["8be1f649"], indirect=True)
 def test_a_mix_is_refused_even_if_etcd_has_lost_the_config(release, start, etcd_url, job):
     """Members write their keys back without a check, so the newcomer's config may be the first."""
     old = start("a", release)
