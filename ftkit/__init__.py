@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from ftkit.data.counting import enumerate as enumerate  # `import *` must not replace Python's.
     from ftkit.data.lanes.dataset import Lanes
     from ftkit.data.loader import DataLoader, DistributedSampler
+    from ftkit.data.parts import parts
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
@@ -54,6 +55,7 @@ _HOMES = {
     "clip_grad_norm_": "ftkit.algorithms.clip",
     "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
+    "parts": "ftkit.data.parts",
     "prepare": "ftkit.preparation",
     "replicate": "ftkit.algorithms.hsdp",
 }
@@ -79,6 +81,7 @@ __all__ = [
     "average_gradients",
     "clip_grad_norm_",
     "fully_shard",
+    "parts",
     "prepare",
     "replicate",
 ]

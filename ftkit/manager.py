@@ -374,6 +374,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             FtkitError: `w` is negative or not finite, or all weights are zero.
         """
+        self._engine.step.passes.planned.refuse("set_weight")
         self._driver.start_step()
         self._engine.step.set_weight(w)
 
@@ -462,7 +463,10 @@ class Manager(DeprecatedManagerNames):
         return self._driver.current_step()
 
     def batches_committed(self) -> int:
-        """Return the number of batches in the committed steps, counting one per replica and step."""
+        """Return the number of batches in the committed steps, counting one per replica and step.
+
+        With `planned_batch`, the absent replicas count too, because their batches are trained.
+        """
         return self._engine.step.batches_committed
 
     def goodput(self) -> Goodput | None:
@@ -637,6 +641,7 @@ class Manager(DeprecatedManagerNames):
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
+        self._engine.step.passes.planned.seed.name(seed, base)
         torch.manual_seed(seed)
         random.seed(seed)
         numpy = sys.modules.get("numpy")
@@ -726,10 +731,14 @@ class Manager(DeprecatedManagerNames):
         return self._engine.save_checkpoint(wait=wait)
 
     def state_dict(self) -> dict[str, int]:
-        """Return the quorum id and the numbers of committed steps and batches, for a checkpoint."""
+        """Return the quorum id and the numbers of committed steps and batches, for a checkpoint.
+
+        With `planned_batch`, the result also holds the job's seed.
+        """
         self._driver.finish_update()
         step, epoch = self._engine.step, self.version.epoch
-        return {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
+        counters = {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
+        return counters | step.passes.planned.seed.state_dict()
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Resume from the counters in a checkpoint; call this before the first step."""
@@ -739,6 +748,7 @@ class Manager(DeprecatedManagerNames):
             )
         version = Version(int(state.get("epoch", 0)), int(state["step"]))
         self._engine.step.resume(version, int(state.get("batches_committed", 0)))
+        self._engine.step.passes.planned.seed.load_state_dict(state)
 
     # -- hooks -------------------------------------------------------------------------------------
 

@@ -389,6 +389,7 @@ class _Loader(PreparedLoader, LoaderState):
     ) -> None:
         super().__init__(prepared, loader, name, splits=config)
         self._device, self._non_blocking = device, config.non_blocking
+        self.move_parts_with(send_to_device)
         self.gradient_state = GradientState()
         self._loops.pace.declare(Rest.STEPPED if self.gradient_state.sync_with_dataloader else Rest.CARRIED)
 

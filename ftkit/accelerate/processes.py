@@ -27,7 +27,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.group import any_in_group, gather_in_group
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import Manager, adapter_interface, passes_of
 
 
 class Processes:
@@ -41,6 +41,7 @@ class Processes:
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
         self._manager, self._runtime = manager, adapter_interface(manager)
+        self._planned = passes_of(manager).planned
         self._states = (PartialState(), state)
         self.is_distributed = distributed
         self._own_place = rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
@@ -90,10 +91,16 @@ class Processes:
 
         Further replicas count only if they shorten the epochs.
         """
-        partial, state = self._states
         size = self._manager.planned_world_size
         if not self._manager.settings.planned_epochs:
-            size = max(size, state.num_processes)
+            size = max(size, self._states[1].num_processes)
+        with self.counting(size):
+            yield
+
+    @contextmanager
+    def counting(self, size: int) -> Iterator[None]:
+        """Let Accelerate see `size` processes within the context."""
+        partial, state = self._states
         with patched(partial, num_processes=size), patched(state, num_processes=size):
             yield
 
@@ -227,6 +234,7 @@ class Processes:
         because the loss may depend on the missing bytes.
         """
         manager = self._manager
+        self._planned.refuse_in_part("a collective")
         size = len(self._runtime.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]

@@ -115,8 +115,8 @@ class Backup:
         }
         self._unknown = unknown
 
-    def restore(self) -> None:
-        """Restore the buffers from the copies.
+    def restore(self, *, compares: bool = True) -> None:
+        """Restore the buffers from the copies. `compares` spares unchanged ones, but waits for a GPU.
 
         A module may initialize or resize a buffer and record that in a Python attribute. The buffers of such
         a module are not restored, because they would no longer match that attribute.
@@ -133,7 +133,7 @@ class Backup:
             buffers_of(module)[key] = tensor
             if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
                 tensor.data = copy
-            elif not tensor.equal(copy):
+            elif not (compares and tensor.equal(copy)):
                 overwrite([tensor], [copy])
 
 
@@ -145,7 +145,7 @@ class ExtraStates:
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
-        self._modules = [
+        self.modules = [
             module
             for module in modules
             if type(module).get_extra_state is not nn.Module.get_extra_state
@@ -156,9 +156,9 @@ class ExtraStates:
 
     def save(self, step: int) -> None:
         """Back up the result of each module's `get_extra_state()`, at most once per training step."""
-        if self._modules and step != self._step:
+        if self.modules and step != self._step:
             self._step, self._before = step, Savepoint()
-            for module in self._modules:
+            for module in self.modules:
                 self._before.add(module.get_extra_state(), module.set_extra_state)
 
     def restore(self, step: int) -> None:

@@ -220,6 +220,17 @@ class Buffers(Feature):
         if self._backup is None:
             self._backup = self._make_backup()
 
+    @contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Undo what the block's forward passes do to the buffers and to the modules' extra state."""
+        backup, extra = self._make_backup(), ExtraStates(self._extra_states.modules)
+        extra.save(1)
+        try:
+            yield
+        finally:
+            extra.restore(1)
+            backup.restore(compares=False)
+
     @property
     def uses_bucket_flag(self) -> bool:
         """Whether the last gradient all-reduce has an extra element for reporting buffer changes.

@@ -238,6 +238,22 @@ class Replica:
             self._redirected_in = before
             self._after_forward()
 
+    def before_parts(self) -> None:
+        """Broadcast the buffers that a forward pass may read. No broadcast follows within the parts."""
+        self.buffers.set_due(True)
+        self.buffers.before_forward(accumulates=True)
+
+    @contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Undo what the block does to the model's buffers, extra state and attributes, such as counters."""
+        attributes = [(vars(module), {**vars(module)}) for module in self._model.modules.values()]
+        with self.buffers.unchanged():
+            try:
+                yield
+            finally:
+                for now, before in attributes:
+                    now.update(before)
+
     def average(self) -> None:
         """Average the current gradients now, for example if all backward passes ran under `no_sync`."""
         self._make_ready()
@@ -381,7 +397,8 @@ class Replica:
         self._check_once()
         if self._model.is_outdated():
             self.refresh()
-        self.buffers.before_forward(accumulates=accumulates or self._passes.more_follow)
+        passes = self._passes
+        self.buffers.before_forward(accumulates=accumulates or passes.more_follow or passes.planned.in_part)
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:

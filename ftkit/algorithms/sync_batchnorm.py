@@ -84,6 +84,7 @@ class SyncBatchNorms:
         GPU once, as torch's SyncBatchNorm does.
         """
         runtime = self._runtime
+        self._passes.planned.refuse_in_part("SyncBatchNorm")
         if self._manager.settings.group_world_size > runtime.copies and dist.is_initialized():
             moments = _sum_with(moments, _sum_in_group)
         if not runtime.in_step:  # a pass without gradients between two steps, such as `update_bn`

@@ -56,6 +56,7 @@ class SettingArguments(TypedDict, total=False):
     copy_ahead: bool | None
     rehearse: bool | None
     planned_epochs: bool | None
+    planned_batch: bool | None
     replicated_ranks: bool | None
     catch_up: bool | None
     digest_every: int | None

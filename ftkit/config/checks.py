@@ -50,6 +50,12 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
             f"{show('max_replicas')} is below {show('min_replicas')}: no step could commit; "
             "raise max_replicas, or set it to 0 for no limit"
         )
+    planned = max(found["expected_replicas"] or 0, found["min_replicas"])
+    if found["planned_batch"] and found["max_replicas"] > planned and not found["alone"]:
+        problems.append(
+            f"{show('planned_batch')} has batches for {planned} replica(s), but {show('max_replicas')} lets "
+            "more of them train; set expected_replicas to the number that should train, and omit max_replicas"
+        )
     if found["rehearse"] and found["copy_ahead"] is False:
         problems.append(
             f"{show('rehearse')} needs the early copy, which {show('copy_ahead')} turns off; "

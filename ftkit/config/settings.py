@@ -271,6 +271,12 @@ class Settings(DeprecatedSettingsNames):
         values.read_bool,
         False,
     )
+    planned_batch: bool = _setting(
+        "every step trains on the batches of all planned replicas, with the same random numbers, whoever is "
+        "present; further replicas wait as spares",
+        values.read_bool,
+        False,
+    )
     replicated_ranks: bool | None = _setting(
         "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
         values.read_bool,
@@ -598,6 +604,8 @@ def _derive(found: dict[str, Any]) -> None:
     timeout = found["timeout"]
     if found["alone"]:
         found["min_replicas"], found["expected_replicas"] = 1, None
+    if found["planned_batch"] and not found["max_replicas"]:
+        found["max_replicas"] = max(found["expected_replicas"] or 0, found["min_replicas"])
     found["etcd"] = values.with_scheme(
         found["etcd"], secure=any(found[n] for n in ("etcd_ca_cert", "etcd_cert"))
     )

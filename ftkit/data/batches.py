@@ -9,6 +9,7 @@ the planned number of replicas is present, each rank therefore gets the same bat
 
 The `Ledger` holds the epoch and the position in the sequence. A loop of the script ends with the sequence.
 With the setting `planned_epochs`, it ends after `len(loader)` batches, and the next loop continues there.
+With `planned_batch`, each step takes the batches of all planned ranks, and a `Planner` says who runs them.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from ftkit.data.epochs import Epoch, Epochs
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.source import LanedSource
 from ftkit.data.ledger import Deal, Place
+from ftkit.data.parts import Parts
+from ftkit.data.planner import Planner
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
 from ftkit.data.shares import filler_at
@@ -82,6 +85,8 @@ class Batches(LoaderProxy):
     """
     due = 0.0
     """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
+    parts: Parts | None = None
+    """With `planned_batch`, this rank's batches of the latest draw. The iterator yields only its own one."""
 
     def __init__(
         self,
@@ -115,6 +120,7 @@ class Batches(LoaderProxy):
             manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
+        self._planner = Planner(manager, self._feed) if manager.settings.planned_batch else None
         self._epochs = Epochs(
             manager,
             self._feed,
@@ -125,9 +131,10 @@ class Batches(LoaderProxy):
             sets_epoch=sets_epoch,
             divided=divided,
             is_split=not is_plain if is_split is None else is_split,
+            planner=self._planner,
         )
         self._loader = self._epochs.loader
-        if self._epochs.lanes and manager.settings.planned_epochs:
+        if self._epochs.lanes and manager.settings.planned_epochs and not self._planner:
             logger.warning(_UNPLANNED, name)
         self._loop: int | None = None
         """The number of the epoch that the script's current `for` loop is reading.
@@ -151,6 +158,11 @@ class Batches(LoaderProxy):
         """Replace the wrapped loader with one that the framework has built for a new epoch."""
         self._epochs.replace(loader)
         self._loader = self._epochs.loader
+
+    def name_seeds(self, name: str) -> None:
+        """Give the random numbers of `planned_batch` a name that is the same in all processes."""
+        if self._planner:
+            self._planner.name = name
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -240,6 +252,8 @@ class Batches(LoaderProxy):
         self._stop_at_end()  # without beginning a step, because the peers may have finished
         self._runtime.start_step()
         self._follow_framework()
+        if self._planner:
+            self._planner.agree()
         while True:
             self._stop_at_end()
             if self._epochs.lanes:
@@ -247,11 +261,13 @@ class Batches(LoaderProxy):
             self._epochs.divide()
             own = self._manager.replica_id, self._feed.rank
             owners = self._feed.owners() if self._epochs.source.is_shared else [own]
+            if self._planner and self._epochs.source.is_shared:
+                owners = self._planner.takers(owners, self._ledger.head.index)
             epoch, total = self._epochs.read(len(owners))
             start = self._ledger.head
             if self._loop is None:
                 is_planned = self._manager.settings.planned_epochs and self._epochs.source.is_shared
-                self._planned = length_of(self) if is_planned else None
+                self._planned = length_of(self) if is_planned and not self._planner else None
                 # If the rest of the epoch has just been skipped, this loop must end with it.
                 if total == 0 or not (self._ledger.after or self._place).within.ended(total):
                     self._loop = max(start.loop, self._next_loop)
@@ -313,17 +329,22 @@ class Batches(LoaderProxy):
             return f"batch {position} of epoch {start.epoch}" + ("" if is_shared else f" on {takers[share]}")
 
         if is_shared:
-            self._feed.deal(start, after, owners[: len(positions)], positions, count, label=label)
+            padded = len(positions) if self._planner else count  # No planned rank stands in.
+            self._feed.deal(start, after, owners[: len(positions)], positions, padded, label=label)
         else:
             self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
         self.index = start.index
         self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         slot = owners.index((me, self._feed.rank))
         filler = filler_at(epoch, positions[0]) if self.has_shares else []
-        self.stands_in = slot >= len(positions) or bool(filler)
+        self.stands_in = bool(filler) or (slot >= len(positions) and not self._planner)
         self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=bool(filler))
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
-            batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
+            if self._planner:
+                loaded = {slot: filler[0]} if filler else self._planner.load(epoch, start, positions, owners)
+                batch = self._plan(self._planner.parts_of(start, loaded, owners))
+            else:
+                batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
         self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
         if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
             self._epochs.policy.refuse_repeats(batch)
@@ -338,12 +359,19 @@ class Batches(LoaderProxy):
         self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch
 
+    def _plan(self, parts: Parts) -> Any:
+        """Keep the parts of a draw, and return this rank's own batch."""
+        self.parts = parts
+        return parts.members[-1].batch
+
     def _draw_from(self, lanes: LanedSource) -> Any:
         """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
         start = self._ledger.head
-        owners = self._feed.owners(is_moved=False)
+        owners, takers = self._feed.owners(is_moved=False), self._feed.owners()
+        if self._planner:  # A lane stays with one rank, because a move takes a replay.
+            takers = self._planner.takers(takers, 0)
         with self._runtime.spend(Use.DATA):
-            draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank), self._feed.owners())
+            draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank), takers)
         if self._loop is None:
             self._loop = max(start.loop, self._next_loop)
         if not draw.served:  # The lanes are empty, or their last batches were skipped.
@@ -356,17 +384,22 @@ class Batches(LoaderProxy):
             after,
             draw.served,
             [at for span in spans for at in range(*span)],
-            len(owners),
+            0 if self._planner else len(owners),
             label=lambda share: lanes.label(start.epoch, draw.spots[share : share + 1]),
             mobility=Data.LENDABLE,
             skipped_in_lane=draw.num_skipped,
         )
         self.index = start.index
+        batch = copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
         self.stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
+        if self._planner:
+            loaded = {slot: copy.copy(one) for slot, one in batch.items()}
+            batch = self._plan(self._planner.parts_of(start, loaded, takers, draw.idle))
+            self.stands_in = min(loaded) in draw.idle
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
         self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=True)
         self._follow(0 if draw.is_last else None)
-        return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
+        return batch
 
     def _warn_of_costs(self) -> None:
         if self._note and self._ledger.num_votes and not (self.has_shares or self._epochs.lanes):
@@ -380,11 +413,14 @@ class Batches(LoaderProxy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data position after the last committed step, and the RNG states used for shuffling."""
-        return {**self._epochs.state_dict(), "loop": max(self._loop or 0, self._next_loop)}
+        planned = self._planner.state_dict() if self._planner else {}
+        return {**self._epochs.state_dict(), **planned, "loop": max(self._loop or 0, self._next_loop)}
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""
         self._epochs.load_state_dict(state)
+        if self._planner:
+            self._planner.load_state_dict(state)
         self._loop = None
         if "batches" in state:
             self._next_loop = state["loop"]

@@ -55,6 +55,11 @@ class Dealer(Feed):
         takers = self._runtime.takers() if is_moved else self._runtime.step_members()
         return [(taker, rank) for taker in takers for rank in range(self._ranks.get(taker, self.num_ranks))]
 
+    @property
+    def has_unequal_groups(self) -> bool:
+        """Whether the quorum's members have different numbers of ranks."""
+        return bool(self._ranks)
+
     def is_new(self, kind: str, start: Place) -> bool:
         """Record a collective of the draw at `start`, and return whether this step has yet to run it."""
         key = kind, start.epoch, start.index

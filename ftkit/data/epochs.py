@@ -6,7 +6,7 @@ import copy
 import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from itertools import islice
 from typing import Any
@@ -21,8 +21,10 @@ from ftkit.data.checks.stream_check import StreamCheck
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
+from ftkit.data.lanes.planned import PlannedLanes
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
+from ftkit.data.planner import Planner
 from ftkit.data.positions import OwnPositions, parts_of
 from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
@@ -57,10 +59,12 @@ class Epochs(Feature):
         sets_epoch: Callable[[], bool],
         divided: bool | None,
         is_split: bool,
+        planner: Planner | None,
     ) -> None:
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._dealer = dealer
+        self._planner = planner
         self._ledger = dealer.ledger
         self._name = name
         self._splits = splits
@@ -124,9 +128,8 @@ class Epochs(Feature):
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
         laned = laned_loader(loader)
-        self.lanes = (
-            None if laned is None else LanedSource(laned, self._dealer.exchange, self._replay, planned)
-        )
+        kind = PlannedLanes if self._planner else LanedSource
+        self.lanes = None if laned is None else kind(laned, self._dealer.exchange, self._replay, planned)
         """The supplier of the batches if the loader reads lanes. `_source` then opens no epoch."""
         if self.lanes and getattr(self._splits, "split_batches", False):
             raise ConfigError("ftkit.Lanes gives each rank whole batches; turn off split_batches")
@@ -341,8 +344,11 @@ class Epochs(Feature):
         self._received = None
         replaying = nullcontext if self.source.is_shared else loops_of(self._manager).replaying
         with replaying(), self._counters.aside():
-            for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
-                self.source.skip_epoch(has_state=bool(self._positions.found))
+            for missed in range(
+                self._first_epoch if self._next_unseen is None else self._next_unseen, number
+            ):
+                with self._ordering(missed):
+                    self.source.skip_epoch(has_state=bool(self._positions.found))
                 self._replay(0, first)
         self._next_unseen = number + 1
         begun = self._begun.get(number, {}) if is_committed and self._ledger.place.within.position else {}
@@ -353,7 +359,10 @@ class Epochs(Feature):
             replaying() if begun else nullcontext(),
             self._positions.opening(),
             self._counters.opening(number),
+            self._ordering(number),
         ):
+            if self._planner:
+                self.source.start_afresh(number)
             self._open[number] = epoch = self.source.open(number, world_size)
             self._begun[number] = {
                 "world_size": world_size,
@@ -379,6 +388,12 @@ class Epochs(Feature):
         is_for_lightning = isinstance(epoch, StreamedEpoch) and self._framework_epoch is not None
         self.promised = length_of(self.loader) if is_for_lightning else epoch.declared
         return epoch
+
+    def _ordering(self, number: int) -> AbstractContextManager[None]:
+        """Return a context in which the global generators have an epoch's seed, under `planned_batch`."""
+        if self._planner is None:
+            return nullcontext()
+        return self._planner.ordering(number, is_own=self.division.has_shares or not self.source.is_shared)
 
     @contextmanager
     def _announcing(self, place: Place) -> Iterator[None]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
+from collections.abc import Callable
 from itertools import count, islice
 from typing import Any
 
@@ -30,6 +31,7 @@ from ftkit.data.randomness import (
 )
 from ftkit.data.replay import Replay
 from ftkit.data.stream import Stream, StreamPosition
+from ftkit.runtime.state.seeds import SeedingIndices, global_generators, seeded
 
 _USUAL_BATCH_SIZE = 32
 """The estimate for a sampler that declares no batch size. It only sets how far the sampler is read ahead."""
@@ -60,7 +62,20 @@ class IndexedEpoch:
 
     def get(self, position: int, stride: int) -> Any:
         """Load the batch at `position`. The workers prefetch every `stride`-th batch from there on."""
-        return self._source.load(self, position, stride)
+        return self._source.load(self, position, lambda: self.plan(position, stride))
+
+    def get_seeded(self, position: int, is_next: Callable[[int], bool], key_of: Callable[[int], str]) -> Any:
+        """Load a batch with the random numbers of its key. The workers prefetch where `is_next` holds."""
+
+        def plan() -> Plan:
+            for at in count(position):
+                if at == position or is_next(at):
+                    if (found := next(self.plan(at, 1), None)) is None:
+                        return
+                    yield at, SeedingIndices(key_of(at), found[1]) if self._source.has_workers else found[1]
+
+        with seeded(key_of(position), global_generators()):
+            return self._source.load(self, position, plan)
 
     def close(self) -> None:
         """Stop the DataLoader workers that load this epoch. Persistent workers keep running."""
@@ -175,6 +190,10 @@ class IndexedSource:
             self._starts[epoch] = self._shared_part(before)
         return found
 
+    def start_afresh(self, _epoch: int) -> None:
+        """Make the next `open` draw the same numbers as in a process that has opened all earlier epochs."""
+        self._is_first &= not self._has_begun
+
     def settle(self, number: int, epoch: IndexedEpoch, position: int) -> None:
         """Prepare the generators for the epoch after `number`, unless that one is shuffled already."""
         if number + 1 not in self._starts:
@@ -252,12 +271,17 @@ class IndexedSource:
 
     # -- loading ---------------------------------------------------------------------------------------
 
-    def load(self, epoch: IndexedEpoch, position: int, stride: int) -> Any:
-        """Load the batch at `position` through the user's DataLoader."""
+    @property
+    def has_workers(self) -> bool:
+        """Whether other processes load the batches."""
+        return bool(self._loader.num_workers)
+
+    def load(self, epoch: IndexedEpoch, position: int, plan: Callable[[], Plan]) -> Any:
+        """Load the batch at `position` through the user's DataLoader. `plan` begins with that batch."""
         if self._loading is not epoch:
             self._prefetcher.finish()
             self._loading = epoch
-        return self._prefetcher.get(position, lambda: epoch.plan(position, stride), lambda: self._seed_state)
+        return self._prefetcher.get(position, plan, lambda: self._seed_state)
 
     def finish(self, epoch: IndexedEpoch) -> None:
         """End the loader's iteration over an epoch."""

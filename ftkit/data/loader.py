@@ -243,6 +243,11 @@ class DataLoader:
                 "an IterableDataset has no indices, so ftkit cannot divide its samples among the replicas; "
                 "pass a dataset with __len__ and __getitem__"
             )
+        if manager.settings.planned_batch:
+            raise ConfigError(
+                "planned_batch does not work with ftkit.DataLoader; pass torch's DataLoader to "
+                "ftkit.prepare, or turn the setting off and keep the batch fixed with global_batch_size"
+            )
         self._has_declared_ranks = group_world_size is not None
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()

@@ -25,6 +25,7 @@ from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, e
 from ftkit.data.replay import Replay
 from ftkit.data.streaming_libraries import library_of
 from ftkit.data.torch_inside import KEPT_ITERATOR, own_iterators
+from ftkit.errors import ConfigError
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.
@@ -172,6 +173,7 @@ class StreamedSource:
         self._starts: dict[int, States] = {}
         self._library = library_of(getattr(self._loader, "dataset", None))
         self._next_epoch = 0
+        self._is_seeded = False
 
     def keep_whole(self) -> None:
         """Let this rank use its own seeds, because the loader yields its own share."""
@@ -204,6 +206,18 @@ class StreamedSource:
         self._now = {name: state for name, state in states.items() if name in GLOBAL}
         Randomness(self._owners()).set({name: states[name] for name in states.keys() - set(GLOBAL)})
 
+    def start_afresh(self, epoch: int) -> None:
+        """Make the next `open` give the stream a private copy of the global generators as they are now.
+
+        Raises:
+            ConfigError: the loader has persistent workers, whose numbers depend on the earlier epochs.
+        """
+        if any(getattr(part, "persistent_workers", False) for part in parts_of(self._loader)):
+            raise ConfigError("planned_batch cannot seed a stream's persistent workers; use ftkit.Lanes")
+        self._is_seeded = True
+        if epoch not in self._starts:
+            self._now = {}
+
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
         """Begin reading an epoch. If peers have already begun the epoch, reproduce their order."""
         split, copies = self._split, may_reuse_buffers(self._loader)
@@ -215,7 +229,8 @@ class StreamedSource:
                 renew_iterators(self._loader)
         self._next_epoch = epoch + 1
         if split is None:
-            return StreamedEpoch(lambda: iterate(self._loader), None, self._replay, copies=copies)
+            states = Randomness(()).get() if self._is_seeded else None
+            return StreamedEpoch(lambda: iterate(self._loader), states, self._replay, copies=copies)
         if epoch not in self._starts:
             self._starts[epoch] = self._snapshot()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator

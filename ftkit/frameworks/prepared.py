@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count, islice, takewhile
 from typing import Any, cast
@@ -296,6 +296,8 @@ class _TrainingBatches:
         self._features = features
         self._loops = loops_of(prepared.manager)
         self._epoch = self._loops.script.epoch if self._loops.script.is_in_epoch else None
+        self._planned = passes_of(prepared.manager).planned
+        self.move: Callable[..., Any] | None = None
         self._length: int | None = None
         self._measured_in = -1
         """The epoch for which `_length` is the planned length. A sampler may be slow to compute it."""
@@ -314,6 +316,8 @@ class _TrainingBatches:
     def draw(self, _epoch: int | None) -> list[Any] | None:
         if self._features and self._epoch != self._loops.script.epoch:
             raise ConfigError(_OTHER_EPOCH)
+        if self._features:  # The loader's own name counts only the loaders of this process.
+            self._batches.name_seeds(f"{self._epoch}/{self.name}")
         self._loops.epoch_loaders.attach(self._features)
         self._prepared.is_dealing = True
         try:
@@ -321,7 +325,10 @@ class _TrainingBatches:
         except StopIteration:
             return None
         announce(self._batches.index)
-        return found
+        if (parts := self._batches.parts) is None or not self._planned.may_lack:
+            return found
+        parts.move = self.move or parts.move
+        return [parts]
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
         loops, batches = self._loops, self._batches
@@ -342,7 +349,8 @@ class _TrainingBatches:
     def _lacks_replicas(self) -> bool:
         manager = self._prepared.manager
         members = adapter_interface(manager).step_members()
-        return manager.iteration_counts() and len(members) < manager.planned_replicas()
+        is_short = len(members) < manager.planned_replicas() and not manager.settings.planned_batch
+        return manager.iteration_counts() and is_short
 
 
 class PreparedLoader(LoaderProxy):
@@ -400,6 +408,10 @@ class PreparedLoader(LoaderProxy):
             loops.on_epoch.append(self._end_epoch)
             runtime.declare_position(name)
             prepared.unread.add(name, self._is_used, is_for_training=self._is_plain)
+
+    def move_parts_with(self, move: Callable[..., Any]) -> None:
+        """Name the framework's function that moves a batch to a device, for the items of `planned_batch`."""
+        self._source.move = move
 
     def _is_used(self) -> bool:
         """Return whether the script has done more with this loader than to look at one batch."""

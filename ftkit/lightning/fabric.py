@@ -291,7 +291,9 @@ class _ReplicaStrategy(CommonStrategy):
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Wrap the loader so that its training batches are split across the current replicas."""
-        return self._prepared.loader(super().process_dataloader(dataloader))
+        found = self._prepared.loader(super().process_dataloader(dataloader))
+        found.move_parts_with(_fabric().utilities.move_data_to_device)
+        return found
 
     def no_backward_sync(self, module: Any, enabled: bool) -> AbstractContextManager[None]:
         """Return a context in which gradients are not averaged across replicas, if `enabled` is True.

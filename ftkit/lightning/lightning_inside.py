@@ -10,7 +10,7 @@ import importlib
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -229,6 +229,11 @@ def draw_batch(trainer: Any) -> Any:
     """Draw the next training batch and move it to the device, as Lightning's epoch loop does."""
     batch, _, _ = next(combined_loader(trainer))
     fetcher_of(trainer).fetched += 1
+    return transfer(trainer, batch)
+
+
+def transfer(trainer: Any, batch: Any) -> Any:
+    """Convert a training batch and move it to the device, with the module's hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
     batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
     return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
@@ -268,6 +273,19 @@ def keep_gradients(closure: Any) -> None:
     """Keep Lightning's closure for an optimizer step from clearing the accumulated gradients."""
     if hasattr(closure, "_zero_grad_fn"):
         closure._zero_grad_fn = None
+
+
+def reset_beforehand(closure: Any) -> AbstractContextManager[None]:
+    """Clear the gradients now if Lightning's closure would, and return a context in which it does not."""
+    if closure._zero_grad_fn is not None:
+        closure._zero_grad_fn()
+    return patched(closure, _zero_grad_fn=None)
+
+
+def extending_closures(trainer: Any, make: Callable[..., Any]) -> AbstractContextManager[None]:
+    """Return a context in which `make(original, ...)` creates the closures of automatic optimization."""
+    loop = trainer.fit_loop.epoch_loop.automatic_optimization
+    return patched(loop, _make_closure=partial(make, loop._make_closure))
 
 
 def untoggle(module: Any) -> None:

@@ -17,9 +17,10 @@ from ftkit.data.proxy import length_of, patched
 from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
+from ftkit.lightning.parts import PartRunner
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
-from ftkit.manager import Manager, loops_of, state_of
+from ftkit.manager import Manager, loops_of, passes_of, state_of
 from ftkit.runtime.process_changes import Patch
 from ftkit.telemetry.audible import AboutResult
 
@@ -63,6 +64,8 @@ class TrainingLoaders:
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
         if trainer.lightning_module.automatic_optimization:
             loops_of(manager).pace.declare(Rest.STEPPED)
+        self._plan = passes_of(manager).planned
+        self.runner = PartRunner(manager, trainer) if self._plan.may_lack else None
         self.resumed: Sequence[Any] = ()
         """The saved read position of each loader, if the fit resumes from a checkpoint."""
 
@@ -82,6 +85,8 @@ class TrainingLoaders:
             return self.batches[number]
         if self._manager.quorum_id:
             raise ConfigError("train_dataloader() must return the same number of loaders in every epoch")
+        if number or not self._trainer.lightning_module.automatic_optimization:
+            self._plan.refuse("several training loaders" if number else "Lightning's manual optimization")
         batches = Batches(
             self._manager,
             self._distributed(loader),
@@ -150,6 +155,8 @@ class TrainingLoaders:
         The length changes when replicas fail or join, because the remaining batches are split among them.
         """
         self._remaining[number] = remaining
+        if self.runner is not None and (parts := self.batches[number].parts) is not None:
+            self.runner.begin_transfer(parts)
         if inside.combined_mode(self._trainer) == "min_size":
             if number == len(self.batches) - 1:
                 known = [left for left in self._remaining.values() if left is not None]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
@@ -56,6 +56,8 @@ class Steps(CommonStrategy):
     iterations: Iterations
     _replica: Replica | None
     _shared: SharedState
+    extra_batch: Sequence[Any] = ()
+    """While `training_step` runs for an absent rank, this holds that rank's batch."""
 
     def _reset_steps(self) -> None:
         self._wrappers: list[Optimizer] = []
@@ -121,12 +123,19 @@ class Steps(CommonStrategy):
             self.iterations.keep()  # Lightning cannot return to the step's batches in the previous epoch.
         self._num_batches += 1
 
+    def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
+        """Move a batch to the device."""
+        batch = super().batch_to_device(*args, **kwargs)
+        if self.manager is not None and self.loaders.runner is not None:
+            self.loaders.runner.end_transfer(batch)
+        return batch
+
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's `training_step`.
 
         When a failed step is repeated, a newly read batch replaces the one that Lightning passes.
         """
-        args = self._substitute or args
+        args = (*self.extra_batch, *(self._substitute or args)[len(self.extra_batch) :])
         self._in_training_step = True
         try:
             if not self.lightning_module.automatic_optimization:

@@ -155,6 +155,8 @@ class ReplicaStrategy(Steps, Collectives):
         epoch_loop = trainer.fit_loop.epoch_loop
         update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
         self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))
+        if (runner := self.loaders.runner) is not None:
+            self._until_teardown.enter_context(inside.extending_closures(trainer, runner.make_closure))
         if manager.settings.checkpoint_dir is not None:
             adapter_interface(manager).declare_validation()
             loop = trainer.fit_loop.epoch_loop.val_loop

@@ -116,7 +116,6 @@ class Loops(Feature):
         self._lone_exit = lone_exit
         self._streams = streams
         self.replaying = streams.replaying
-        self.begin_head = streams.begin_head  # A Trainer's adapter calls this itself.
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
         self._lost = LostCalls(self.small, {})
         self.defer_heals = step.questions.defer_heals
@@ -206,6 +205,12 @@ class Loops(Feature):
 
     # -- the loops -------------------------------------------------------------------------------------
 
+    def begin_head(self, epoch: int = 0, *, is_repeated: bool) -> None:
+        """Give the head of an epoch its random numbers. A Trainer's adapter calls this itself."""
+        self._streams.begin_head(is_repeated=is_repeated)
+        if self._step.passes.planned.is_on:
+            self._step.passes.planned.seed.begin_head(epoch)
+
     def epochs(self, number: int) -> Iterator[int]:
         """Join the job, and yield the epoch numbers from the job's current epoch up to `number`."""
         script = self.script
@@ -225,7 +230,7 @@ class Loops(Feature):
                         body.enter_context(without_new_groups(self._state, only_known=True))
                     body.callback(self._repeats.close)
                     self._carry_out(script.begin_epoch())
-                    self.begin_head(is_repeated=script.stage > Stage.HEAD)
+                    self.begin_head(script.epoch, is_repeated=script.stage > Stage.HEAD)
                     yield script.epoch
                 # `ftkit.DataLoader` notices no `break`, so its last iteration may have outlasted the tail.
                 after_tail = self.small.savepoint() if self._step.rank.loop.is_repeated else Savepoint()

@@ -44,7 +44,7 @@ NAMES = {
         "._C:": "_current_graph_task_id _storage_Use_Count _will_engine_execute_node",
         "._C:_distributed_c10d": "AllgatherOptions HashStore Store TCPStore",
         ".amp:GradScaler": "_device _scale",
-        ".autograd:": "_is_checkpoint_valid",
+        ".autograd:": "_engine_run_backward _is_checkpoint_valid",
         ".autograd:Variable": "_execution_engine",
         ".distributed:ProcessGroup": "_device_types _get_backend _register_backend _set_default_backend",
         ".distributed:ProcessGroupGloo": "_allgather_base _reduce_scatter_base",
@@ -147,7 +147,7 @@ NAMES = {
         ":Trainer": (
             "_globalstep_last_logged _load_best_model _load_rng_state _maybe_log_save_evaluate "
             "_save_checkpoint _total_loss_scalar _tr_loss _track_num_input_tokens _train_batch_size "
-            "_run_epoch get_batch_samples"
+            "_get_num_items_in_batch _run_epoch get_batch_samples"
         ),
         ".integrations:WandbCallback": "_initialized _wandb",
     },

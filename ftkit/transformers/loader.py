@@ -20,8 +20,10 @@ from ftkit.accelerate.processes import Processes
 from ftkit.data.batches import Batches
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import sharder_of
+from ftkit.errors import ConfigError
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
+from ftkit.transformers.parts import PartRunner
 from ftkit.transformers.trainer_inside import batch_size_of
 
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
@@ -41,6 +43,11 @@ class EpochLoader(LoaderProxy):
         self._manager, self._trainer, self._processes = manager, trainer, processes
         self._loader = loader
         self.batches: Any
+        self.runner = PartRunner(manager, trainer, processes)
+        if generates(trainer) and manager.settings.planned_batch:
+            raise ConfigError(
+                f"planned_batch does not support {type(trainer).__name__}, which generates batches"
+            )
         if generates(trainer):
             self.batches = PromptBatches(manager, trainer, loader, processes)
         else:
@@ -109,6 +116,7 @@ class EpochLoader(LoaderProxy):
     def begin_step(self) -> None:
         """Start counting the batches of a new or repeated step."""
         self._num_drawn = 0
+        self.runner.drawn.clear()
 
     def __iter__(self) -> Iterator[Any]:
         """Return this object, which continues from the job's current data position."""
@@ -127,5 +135,7 @@ class EpochLoader(LoaderProxy):
             except StopIteration:
                 batch = next(iter(self.batches))
         self._num_drawn += 1
+        if self._manager.settings.planned_batch:
+            self.runner.drawn.append(self.batches.parts)
         accelerator = self._trainer.accelerator
         return send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)

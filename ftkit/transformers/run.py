@@ -229,6 +229,7 @@ class Run:
         After the last micro-batch of a step, the replicas agree on whether the step succeeded. If it failed,
         this method repeats it until it succeeds.
         """
+        method = partial(self._loader.runner.run, method)
         passes_of(self._manager).turn_to_next_batch()
         if not self._trainer.accelerator.sync_gradients:
             with self._replica.no_sync():
@@ -268,6 +269,10 @@ class Run:
                 trainer.control = handler.on_substep_end(args, trainer.state, trainer.control)
         self._repeated_inputs = samples[-1]
         return loss
+
+    def count_items(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Count the labels of a step's batches."""
+        return self._loader.runner.count_items(method, *args, **kwargs)
 
     def track_tokens(self, method: Method, inputs: Any) -> None:
         """Add a batch to the Trainer's token count.
@@ -323,7 +328,7 @@ class Run:
         """Call the callbacks' `on_epoch_begin`, unless this replica continues an epoch that has begun."""
         self._script.begin_head()
         if self._script.counts:
-            loops_of(self._manager).begin_head(is_repeated=False)
+            loops_of(self._manager).begin_head(self._loader.epoch_of_last_step + 1, is_repeated=False)
         with self._epoch_callbacks():
             return method(*args, **kwargs)
 
@@ -467,6 +472,7 @@ WRAPPED: dict[str, Method] = {
     "evaluate": Run.evaluate,
     "predict": Run.evaluate,
     "log": Run.log,
+    inside.COUNT_ITEMS: Run.count_items,
     inside.COUNT_TOKENS: Run.track_tokens,
     inside.LOAD_BEST_MODEL: Run.load_best_model,
     inside.LOAD_RNG_STATE: Run.load_rng_state,

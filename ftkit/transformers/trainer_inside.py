@@ -20,6 +20,7 @@ LOAD_RNG_STATE = "_load_rng_state"
 LOAD_BEST_MODEL = "_load_best_model"
 RUN_EPOCH = "_run_epoch"
 COUNT_TOKENS = "_track_num_input_tokens"
+COUNT_ITEMS = "_get_num_items_in_batch"
 """The names of the Trainer's private methods that the callback wraps."""
 
 LOCAL_ATTRIBUTES = frozenset(

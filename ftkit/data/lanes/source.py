@@ -94,6 +94,8 @@ class LaneDraw(NamedTuple):
     """The batches of `served`, except those of the ranks that have died."""
     num_skipped: int
     """How many batches were skipped directly before this rank's, in the same lane."""
+    idle: Sequence[int] = ()
+    """With `planned_batch`, the planned ranks that have run out of lanes."""
 
 
 class LanedSource:
@@ -172,25 +174,39 @@ class LanedSource:
             raise JobMismatch(f"ranks share lanes, so this epoch needs a batch size of {table.batch_size}")
         return replace(table, batch_size=size)
 
-    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> LaneDraw:
+    def _begin_draw(self, start: Place, num_owners: int) -> tuple[LaneTable, tuple[Spot, ...]]:
+        """Return the table that the draw at `start` may change, and the batches that it must pass over."""
         before = self._draws.get((start.epoch, start.index - 1))
         table = before.table.copy() if before else self._committed_table(start.epoch)
         self._pool.begin(start.epoch, table.block)
-        if table.num_lanes < len(owners) and not table.repeats:
+        if table.num_lanes < num_owners and not table.repeats:
             warn_once(_FEW_LANES, table.num_lanes)
         skips = tuple(  # The ledger has skipped these batches of a failed step.
             spot
             for (epoch, at), spot in (() if before else self._spots.items())
             if epoch == start.epoch and start.within.skipping([(at, at + 1)]) == start.within
         )
+        return table, skips
+
+    def _note_spots(self, start: Place, table: LaneTable, offers: Sequence[Offer]) -> dict[int, Cursor]:
+        """Record which positions of the ledger the offered batches get, and return their cursors."""
+        spans, _ = start.within.take(len(offers), None)
+        for at, offer in zip((at for span in spans for at in range(*span)), offers, strict=True):
+            self._spots[start.epoch, at] = table.cursors[offer.key].spot
+        return {offer.key: table.cursors[offer.key] for offer in offers}
+
+    @property
+    def _has_lost_many(self) -> bool:
+        return len(self._draws) >= _MOST_LOST_DRAWS
+
+    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> LaneDraw:
+        before = self._draws.get((start.epoch, start.index - 1))
+        table, skips = self._begin_draw(start, len(owners))
         # The gradient of a filler would count if a real batch followed it in the same step.
         offers, silent, (batch, place) = self._agree(
             table, owners, me, skips, abstains=bool(before and not before.place)
         )
-        spans, _ = start.within.take(len(offers), None)
-        for at, offer in zip((at for span in spans for at in range(*span)), offers, strict=True):
-            self._spots[start.epoch, at] = table.cursors[offer.key].spot
-        cursors = {offer.key: table.cursors[offer.key] for offer in offers}
+        cursors = self._note_spots(start, table, offers)
         num_skipped = max([table.skipped_before(one) for one in cursors.values() if one.owner == me] or [0])
         served = [table.take(offer) for offer in offers] + silent
         is_filler = place is None
@@ -206,7 +222,7 @@ class LanedSource:
             self._agree(table, owners, me, (), abstains=False)
         if served and is_filler:
             batch = copy.deepcopy(self._pool.filler(me))
-        is_last = table.has_ended or (not offers and len(self._draws) >= _MOST_LOST_DRAWS)
+        is_last = table.has_ended or (not offers and self._has_lost_many)
         spots = [cursor.spot for cursor in cursors.values()]
         return LaneDraw(table, served, is_last, batch, place, spots, num_skipped)
 
@@ -230,16 +246,18 @@ class LanedSource:
             )
             if answers is None:
                 return [], list(owners), offered
-            reports = [msgspec.msgpack.decode(answer, type=LaneReport) for answer in answers]
-            # The ranks that were training stay. The others leave, and count as dead.
-            standard = max(reports, key=lambda report: report.is_running)
-            if standard.identity != own.identity:
-                raise JobMismatch(_DIFFERENT)
-            reports = [report for report in reports if report.identity == own.identity]
+            reports = self._comparable([msgspec.msgpack.decode(one, type=LaneReport) for one in answers], own)
             if (offers := table.accept(reports)) is not None:
                 self._is_running = True
                 heard = {report.slot for report in reports}
                 return offers, [owner for slot, owner in enumerate(owners) if slot not in heard], offered
+
+    @staticmethod
+    def _comparable(reports: list[LaneReport], own: LaneReport) -> list[LaneReport]:
+        """Return the reports on the job's lanes. A new rank with other lanes leaves, and counts as dead."""
+        if max(reports, key=lambda report: report.is_running).identity != own.identity:
+            raise JobMismatch(_DIFFERENT)
+        return [report for report in reports if report.identity == own.identity]
 
     def _report(
         self, table: LaneTable, me: Owner, moved: list[int], *, abstains: bool
@@ -247,10 +265,15 @@ class LanedSource:
         """Load the batch whose turn it is. Return the report, and the batch with its place."""
         cursors = table.owned_by(me)
         ready = self._pool.ready(cursors, moved, needs_all=not self._is_running)
-        slot = table.owners.index(me)
+        return self._offer(table, table.owners.index(me), cursors, [] if abstains else ready)
+
+    def _offer(
+        self, table: LaneTable, slot: int, cursors: dict[int, Cursor], ready: list[int]
+    ) -> tuple[LaneReport, tuple[Any, object]]:
+        """Do that for one owner, of whose `cursors` the keys `ready` can be read now."""
         identity = zlib.crc32(ascii((table.identity, table.batch_size, table.mix, table.revision)).encode())
         report = LaneReport(slot, identity, self._loader.num_workers or 1, self._is_running)
-        if abstains or not ready:
+        if not ready:
             return replace(report, seeks=bool(cursors)), (None, None)
         cursor = cursors[key := table.due(ready)]
         loaded, is_last = self._pool.load(key, cursor.position, table.following(cursor))

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 
 from ftkit.core.rank import Fault
 from ftkit.core.role import Role
-from ftkit.errors import FtkitError
+from ftkit.errors import ConfigError, FtkitError
 from ftkit.runtime.activity.loading import time_loaders
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.hooks import Hook, HookFeature
@@ -148,6 +148,9 @@ class StepDriver:
         """Ask all replicas whether the current step has succeeded, and return True if they commit it."""
         num_buckets = self._step.passes.num_buckets
         self._step.passes.end()
+        is_counted = not (self._step.is_dry or self._step.rank.role is Role.REHEARSING)
+        if self._step.passes.planned.may_lack and is_counted:
+            self._step.passes.planned.check_step(is_first=not self.current_step())
         is_late = self._step.passes.num_buckets > num_buckets and self._step.has_peers
         if is_late and not (self._warned_of_clipping or self._step.passes.has_framework):
             self._warned_of_clipping = True
@@ -260,6 +263,10 @@ class StepDriver:
 
     def train_locally(self, allocator: object) -> None:
         """Leave the steps to LocalSGD or DiLoCo, whose `allocator` assigns the samples."""
+        if self._step.passes.planned.is_on:
+            raise ConfigError(
+                "planned_batch does not work with DiLoCo or LocalSGD, whose replicas step apart"
+            )
         self.is_local, self.allocator = True, allocator
         for feature in self._features:
             if not feature.in_local_training:

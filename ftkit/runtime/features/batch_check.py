@@ -119,7 +119,7 @@ class BatchCheck(Feature):
         self.on_abort()
 
     def _add(self, inputs: object) -> None:
-        for tensor in _tensors_in(inputs, _DEPTH) if torch.is_grad_enabled() else ():
+        for tensor in tensors_within(inputs) if torch.is_grad_enabled() else ():
             with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
                 self._copies.append(HostCopy(_sample_of(tensor)))
             while self._copies and self._copies[0].is_ready():
@@ -207,7 +207,7 @@ class UncopiedHook:
         return getattr, (nullcontext(), "__exit__")
 
 
-def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
+def tensors_within(value: object, depth: int = _DEPTH) -> Iterator[torch.Tensor]:
     """Yield the tensors in nested containers and in the attributes of batch objects."""
     if isinstance(value, torch.Tensor):
         yield value
@@ -216,7 +216,7 @@ def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
             value = getattr(value, "__dict__", ())
         items: Any = value.values() if isinstance(value, Mapping) else value
         for item in items:
-            yield from _tensors_in(item, depth - 1)
+            yield from tensors_within(item, depth - 1)
 
 
 def _sample_of(tensor: torch.Tensor) -> torch.Tensor:

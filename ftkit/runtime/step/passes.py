@@ -6,7 +6,8 @@ only if its backward pass has completed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
+from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
 import torch
@@ -14,6 +15,7 @@ import torch
 from ftkit.core.turns import Turns
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.step.norms import Norms
+from ftkit.runtime.step.planned import PlannedBatch
 from ftkit.runtime.step.updates import Updates
 
 
@@ -34,6 +36,12 @@ class Replica(Protocol):
     def average_what_is_owed(self) -> None:
         """Average the gradients that were accumulated in this step without being averaged."""
 
+    def before_parts(self) -> None:
+        """Give all ranks the same buffers for the parts of `planned_batch`."""
+
+    def unchanged(self) -> AbstractContextManager[None]:
+        """Return a context that undoes what its forward passes do to the model."""
+
     def state_dict(self) -> object:
         """Return the wrapper's metadata, which is sent to joining replicas so that all have the same."""
 
@@ -48,13 +56,16 @@ class Passes:
     attributes, but only this class assigns them.
     """
 
-    def __init__(self, timer: StepTimer | None = None, turns: Turns | None = None) -> None:
+    def __init__(
+        self, timer: StepTimer | None = None, turns: Turns | None = None, planned: PlannedBatch | None = None
+    ) -> None:
         """Create an empty record.
 
         `timer` is told about the intervals between passes, in which the script may be loading a batch.
         `turns` belongs to the rank's `Iteration`, and is told about each update.
         """
         self.timer = timer or StepTimer()
+        self.planned = planned or PlannedBatch()
         self._has_several_passes = False
         """Whether a forward pass has ever followed a backward pass within one step."""
         self.step = 0
@@ -104,6 +115,7 @@ class Passes:
         """Reset the record for a new step."""
         self.step += 1
         self.norms.begin()
+        self.planned.has_stray_pass = False
         self._is_from_loader = False
         self.num_batches = 0
         """The number of batches that ftkit's loaders have yielded in this step."""
@@ -257,6 +269,21 @@ class Passes:
         if mutes:
             self._fillers.append(stands_in)
 
+    @contextmanager
+    def part(self, *, is_last: bool, is_filler: bool) -> Iterator[None]:
+        """Record that a part of `planned_batch` runs. Only a draw's last part may average the gradients."""
+        self.planned.in_part = self.planned.may_lack
+        self.more_follow = not is_last
+        self.is_muted = self.stands_in = is_filler
+        try:
+            yield
+        finally:
+            self.planned.in_part = self.more_follow = self.is_muted = False
+
+    def note_parts(self, fraction: float) -> None:
+        """Record which fraction of a draw's parts this rank runs."""
+        self.planned.fraction = fraction
+
     def turn_to_next_batch(self) -> None:
         """Record that a loop which has drawn the step's batches ahead now trains on the next of them."""
         if self._fillers:
@@ -283,6 +310,7 @@ class Passes:
     def begin_backward(self, *, accumulates: bool) -> None:
         """Record that a backward pass has reached the output of a forward pass."""
         self.num_begun += 1
+        self.planned.has_stray_pass |= not self.planned.in_part
         self.by_hand = accumulates
 
     def end_backward(self) -> None:
@@ -297,6 +325,7 @@ class Passes:
 
     def note_allreduce(self) -> None:
         """Count an all-reduce of the script."""
+        self.planned.refuse_in_part("an all-reduce")
         self.num_allreduces += 1
 
     def note_bucket(self) -> None:
@@ -337,5 +366,6 @@ class Passes:
 
     def end(self) -> None:
         """Average the remaining gradients, because no further backward pass follows in this step."""
+        self.planned.refuse_in_part("an optimizer's step or a call that averages the gradients")
         for end in self._ends:
             end()

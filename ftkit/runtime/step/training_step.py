@@ -36,6 +36,7 @@ from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.drops import Drops
 from ftkit.runtime.step.passes import Passes
+from ftkit.runtime.step.planned import PlannedBatch
 from ftkit.runtime.step.salvager import Salvager
 from ftkit.runtime.step.size_check import Clash, SizeCheck
 
@@ -72,7 +73,7 @@ class TrainingStep:
         self.shardings_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
-        self.passes = Passes(self._timer, self.rank.loop.turns)
+        self.passes = Passes(self._timer, self.rank.loop.turns, PlannedBatch(quorums.settings))
         self.drops = Drops(self.passes)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
@@ -151,7 +152,7 @@ class TrainingStep:
             self._mailbox.wake()
 
     def _may_salvage(self) -> bool:
-        is_bound = self._bound or self._weight is not None
+        is_bound = self._bound or self._weight is not None or self.passes.planned.is_on
         return self._computing and not (is_bound or self.in_background) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
@@ -348,6 +349,8 @@ class TrainingStep:
 
     def fraction(self) -> float:
         """Return this replica's weight in the current step's weighted averages."""
+        if (planned := self.passes.planned.fraction) is not None:
+            return planned
         return 1 / max(self.num_copies(), 1) if self._weight is None else self._weight
 
     def reduce(self, call: Collective) -> Collective:
@@ -436,6 +439,7 @@ class TrainingStep:
         Between steps, the collective includes the replicas of the last step, but not those that are about to
         join.
         """
+        self.passes.planned.refuse_in_part("a collective")
         self.questions.attempt()
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
@@ -618,7 +622,10 @@ class TrainingStep:
 
     def count_batches(self) -> None:
         """Add one batch per replica to `batches_committed`, after a committed step."""
-        self.batches_committed += self.num_replicas()
+        is_planned = self.passes.planned.is_on
+        self.batches_committed += (
+            self.quorums.settings.planned_replicas if is_planned else self.num_replicas()
+        )
 
     @property
     def current_step(self) -> int:
@@ -635,6 +642,7 @@ class TrainingStep:
             "batches_committed": self.batches_committed,
             "wrappers": [replica.state_dict() for replica in self.passes.replicas],
             **self._features.save_entries(),
+            **self.passes.planned.seed.state_dict(),
             "averages": json.dumps(self.averages),
         }
 
@@ -643,6 +651,7 @@ class TrainingStep:
         self.batches_committed = int(entries["batches_committed"])
         self.passes.receive(entries.get("wrappers", []))
         self._features.load_entries(entries)
+        self.passes.planned.seed.load_state_dict(entries)
         self.averages = json.loads(entries.get("averages", "{}"))
 
     # -- shutdown -----------------------------------------------------------------------------------

@@ -1,0 +1,103 @@
+"""Notice a script that changes gradients or weights within a part, other than through a backward pass.
+
+Clipping or `zero_grad` in a part is harmless while each rank has one part, and trains another model as soon
+as a rank has two. The watch does not look for such calls. It compares the tensors before and after the
+script's code, so it also finds a change that the script makes by hand.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from operator import is_
+from typing import Any, NamedTuple
+
+import torch
+
+from ftkit.algorithms.torch_inside import versions
+from ftkit.data.torch_inside import around_backward
+from ftkit.errors import ConfigError
+from ftkit.runtime.state.digest import sums_of
+from ftkit.runtime.state.stacks import Stacks
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+
+_GRADIENTS = (
+    "with planned_batch, only backward() may change the gradients within a batch's forward and backward "
+    "pass, but the script has changed them. Call zero_grad() before `ftkit.parts`, and clip, unscale or edit "
+    "the gradients after it. In a framework, use the hook that precedes the optimizer's step"
+)
+_WEIGHTS = (
+    "with planned_batch, no parameter may change within a batch's forward and backward pass, because a rank "
+    "runs more of these passes while a replica is absent. Update a moving average or a constraint after "
+    "`ftkit.parts` or in a framework's hook for the end of a batch, and do not use an Embedding's max_norm"
+)
+
+
+class Marks(NamedTuple):
+    """The identities and version counters of some tensors, and optionally the sums of their values."""
+
+    tensors: Sequence[torch.Tensor]
+    versions: list[int]
+    sums: object
+
+    def matches(self, other: Marks) -> bool:
+        """Return whether no tensor was added, replaced or changed between two calls of `marks_of`."""
+        return self[1:] == other[1:] and all(map(is_, self.tensors, other.tensors))
+
+
+def marks_of(tensors: Sequence[torch.Tensor], *, reads: bool = False) -> Marks:
+    """Mark tensors. With `reads`, a write through `.data` shows too, but the CPU waits for a GPU."""
+    return Marks(tensors, versions(tensors), sums_of(Stacks(tensors)) if reads else None)
+
+
+class PartWatch:
+    """Watches the parameters and their gradients during one part.
+
+    A thorough watch also reads the values. It gives each parameter a gradient until the backward pass begins,
+    as an earlier part would, so that a `zero_grad` has something to change.
+    """
+
+    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool) -> None:
+        self._parameters = parameters
+        self._is_thorough = is_thorough
+        self._planted = [p for p in parameters if p.requires_grad and p.grad is None] if is_thorough else []
+        for parameter in self._planted:
+            parameter.grad = torch.zeros_like(parameter)
+        self._weights = marks_of(parameters, reads=is_thorough)
+        self._gradients = self._mark_gradients()
+        self._has_changed = False
+
+    def _mark_gradients(self) -> Marks:
+        gradients = [gradient for p in self._parameters if (gradient := p.grad) is not None]
+        return marks_of(gradients, reads=self._is_thorough)
+
+    def _compare_gradients(self) -> None:
+        self._has_changed |= not self._gradients.matches(self._mark_gradients())
+        self._gradients = marks_of(())  # The backward pass may free them.
+        while self._planted:
+            self._planted.pop().grad = None
+
+    def _backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if backward_id() != OUTSIDE:  # Reentrant checkpointing runs one pass within another.
+            return run(*args, **kwargs)
+        self._compare_gradients()
+        try:
+            return run(*args, **kwargs)
+        finally:
+            self._gradients = self._mark_gradients()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Watch the block, which is the script's part."""
+        try:
+            with around_backward(self._backward):
+                yield
+        finally:
+            self._compare_gradients()
+
+    def check(self) -> None:
+        """Raise a `ConfigError` if the part has changed a gradient or a parameter."""
+        if self._has_changed:
+            raise ConfigError(_GRADIENTS)
+        if not self._weights.matches(marks_of(self._parameters, reads=self._is_thorough)):
+            raise ConfigError(_WEIGHTS)

@@ -1,0 +1,69 @@
+"""Refuse what would make a job with `planned_batch` depend on which replicas are present.
+
+A *part* is the forward and backward pass of one planned rank's batch. While a replica is absent, the ranks
+run different numbers of parts. Each rule holds even if nobody is absent, so that a script meets it in its
+first step, and not in its first fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ftkit.config import Settings
+from ftkit.errors import ConfigError
+from ftkit.runtime.state.seeds import JobSeed
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+
+USE_PARTS = (
+    "with planned_batch, a rank may have to train on several batches of its prepared loader at once. Run the "
+    "forward and backward pass in an inner loop, `for batch in ftkit.parts(batch)` (docs/planned-batch.md)"
+)
+
+
+class PlannedBatch:
+    """One process's record of its parts, which `Passes` keeps up to date."""
+
+    def __init__(self, settings: Settings | None = None) -> None:
+        self.is_on = settings is not None and settings.planned_batch
+        self.may_lack = (
+            settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
+        )
+        """Whether the setting is on, and a step may lack one of the planned replicas."""
+        self.in_part = False
+        """Whether a part is running in such a job."""
+        self.fraction: float | None = None
+        """This rank's fraction of the latest draw's parts, or None if it has drawn none yet."""
+        self.has_stray_pass = False
+        """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
+        self.seed = JobSeed(0 if settings is None else settings.group_rank)
+
+    def refuse(self, what: str) -> None:
+        """Refuse a feature unless the planned replicas take part in every step."""
+        if self.may_lack:
+            raise ConfigError(
+                f"planned_batch does not support {what} in a job that may lack a replica; turn the setting "
+                "off, or set min_replicas to the planned number (docs/planned-batch.md)"
+            )
+
+    def refuse_in_part(self, what: str) -> None:
+        """Refuse a call that all ranks must make equally often. ftkit's own calls are in a backward pass."""
+        if self.in_part and backward_id() == OUTSIDE:
+            raise ConfigError(
+                f"with planned_batch, {what} cannot run within a batch's forward and backward pass, because "
+                "the ranks run different numbers of passes while a replica is absent (docs/planned-batch.md)"
+            )
+
+    @contextmanager
+    def allowing_collectives(self) -> Iterator[None]:
+        """Let an adapter share metrics within a rank's own part, of which each rank has exactly one."""
+        before, self.in_part = self.in_part, False
+        try:
+            yield
+        finally:
+            self.in_part = before
+
+    def check_step(self, *, is_first: bool) -> None:
+        """Refuse a step whose gradients do not come from parts. `is_first` means the job's first step."""
+        if self.has_stray_pass or (is_first and self.fraction is None):
+            raise ConfigError(USE_PARTS)
