@@ -80,7 +80,7 @@ examples:
 exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid command or too few steps,
 3 if the check is inconclusive, because important values could not be compared.
 """
-_SETTINGS = ("planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
+_SETTINGS = ("planned_batch", "planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
 _OUTCOMES = {Verdict.FAILED: ("FAILED", 1), Verdict.INCONCLUSIVE: ("inconclusive", 3)}
 _PROGRESS_S = 15
 """The time between two lines of progress in an output that is no terminal."""

@@ -55,6 +55,11 @@ ALIKE = (
 )
 METRIC = "update it on every replica, from values that have passed through {manager}.average_metrics"
 ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
+OWN_BATCH = (
+    "with planned_batch, a step must not depend on the present replicas: take no data, random generator or "
+    "count from outside the batch into its pass, base no decision on the training loss, and take the world "
+    "size from {manager}.planned_world_size"
+)
 PLANNED = "set planned_epochs=True"
 WORLD_SIZE = "take the world size from {manager}.planned_world_size"
 LENGTH = "take len(loader) from the prepared loader"

@@ -15,6 +15,7 @@ from ftkit.lab.port.comparisons.absence import check_absence
 from ftkit.lab.port.comparisons.common import lacks_scheduler
 from ftkit.lab.port.comparisons.coverage import check_coverage
 from ftkit.lab.port.comparisons.evidence import lacked_attributes
+from ftkit.lab.port.comparisons.planned import check_stand_in
 from ftkit.lab.port.comparisons.recovery import check_recovery
 from ftkit.lab.port.comparisons.reference import check_reference
 from ftkit.lab.port.comparisons.undisturbed import check_alone, check_repeat
@@ -75,6 +76,8 @@ def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
         Kind.REFERENCE: check_reference(base, run, repeated),
         Kind.ABSENCE: check_absence(base, run),
         Kind.AWAY: check_coverage(base, run),
+        Kind.PLANNED: iter(()),  # It is the base of the next kind.
+        Kind.STAND_IN: check_stand_in(base, run),
     }
     found = []
     findings = [*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)]

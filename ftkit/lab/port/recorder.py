@@ -90,8 +90,9 @@ class Recorder:
         surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
         if self.plan.kind is not Kind.ABSENCE:
             GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
+        if not self.plan.has_own_seeds:
             control_loaders(self._on_batch)
-        else:
+        elif self.plan.kind is Kind.ABSENCE:
             self._follow_seeds(random, random.getstate, "setstate")
             self._follow_seeds(
                 np.random, lambda: np.random.get_state(legacy=False)["state"]["key"].tolist(), "set_state"
@@ -168,7 +169,7 @@ class Recorder:
 
     def _seed(self) -> None:
         update = self.update
-        if self.plan.kind is not Kind.ABSENCE:
+        if not self.plan.has_own_seeds:
             replayed = None if update.batch else self.plan.seeds.get(update.index, {}).get(update.process)
             GENERATORS.seed((update.index, len(update.batch)), exactly=replayed)
 
@@ -248,6 +249,9 @@ class Recorder:
             update.has_scheduler |= self._has_scheduler and "initial_lr" in group
         weights = parameters_of(optimizer)
         update.trained = {GRADIENTS: _gradients(optimizer), WEIGHTS: describe(_whole(weights))}
+        update.epsilon = max(
+            torch.finfo(one.dtype).eps for one in weights if one.requires_grad or one.is_floating_point()
+        )
         update.is_on_gpu = any(weight.is_cuda for weight in weights)
         self._group = dist.group.WORLD
         update.world_size = dist.get_world_size() if dist.is_initialized() else 1

@@ -55,6 +55,8 @@ class Kind(enum.Enum):
     LOSS = "total loss"
     ABSENCE = "absent replica"
     AWAY = "lost replica"
+    PLANNED = "planned batch"
+    STAND_IN = "one for all"
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +84,17 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """How many updates precede each step of the undisturbed run."""
     seeds: dict[int, dict[int, int]] = {}
     """The seeds with which the port has drawn its own batches, by update and process."""
+
+    @property
+    def has_own_seeds(self) -> bool:
+        """Whether the steps use the seeds of the script or of `planned_batch`, and not the check's."""
+        return self.kind in (Kind.ABSENCE, Kind.PLANNED, Kind.STAND_IN)
+
+    @property
+    def processes(self) -> range:
+        """The processes that train to the end of the run."""
+        first = self.kind in (Kind.ABSENCE, Kind.AWAY)
+        return range(first * self.ranks, (1 if self.kind is Kind.STAND_IN else self.groups) * self.ranks)
 
     @property
     def name(self) -> str:
@@ -193,6 +206,9 @@ class Update(msgspec.Struct, kw_only=True):
     has_loader: bool = False
     """Whether ftkit assigns the batches."""
     has_planned_epochs: bool = False
+    has_planned_batch: bool = False
+    epsilon: float = 0.0
+    """The relative rounding error of the least precise weight."""
 
     def inherit_files(self, attempt: Update) -> None:
         """Add the files of an earlier attempt. Undoing an update closes no log and deletes no file."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import cycle, filterfalse, islice
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -48,6 +48,7 @@ _VARIABLES = {
 _NO_KERNEL = re.compile("not have a deterministic implementation|use_deterministic_algorithms")
 _EXPECTED = re.compile(
     "resumed at step|still waiting|the checkpoint was written at|the script's setup has waited"
+    "|.* also compute the batches of the others|.*starts? (the job )?with"
 )
 """The warnings that the check's own faults cause."""
 
@@ -88,6 +89,8 @@ class Check:
             return
         if self.reference:
             yield from self._judged(base, self._run_reference(base))
+        if base.updates[0, 0].has_planned_batch and self.groups > 1:
+            yield from self._with_stand_in(base.plan)
         step = choose_fault(base).step
         counts = {update.step: update.index for update in reversed(base.of_process(0))}
         plan = replace(base.plan, fault_step=step, updates_before=counts)
@@ -101,6 +104,16 @@ class Check:
             yield from self._judged(
                 base, self._run(plan, checkpoint_every=early if self.groups == 1 else 0, checkpoint_keep=1)
             )
+
+    def _with_stand_in(self, plan: Plan) -> Iterator[Result]:
+        """Yield the results of the planned replicas and of one in their place, both with ftkit's seeds."""
+        planned = self._run(replace(plan, kind=Kind.PLANNED), min_replicas=1)
+        if planned.error:
+            yield planned, judge(planned, planned)
+            return
+        waits: dict[str, Any] = {"join_timeout": 5, "rendezvous_timeout": None}  # The others never come.
+        run = self._run(replace(plan, kind=Kind.STAND_IN), min_replicas=1, **waits)
+        yield run, judge(planned, run)
 
     def _with_survivors(self, base: Run, plan: Plan) -> Iterator[Result]:
         """Yield the results of the runs that follow the kill of `plan` in a job of several groups."""
@@ -119,7 +132,7 @@ class Check:
         if run.has_ended and not survivor_has_ended(run):  # The script has stopped earlier this time.
             run = self._run(replace(plan, leave_step=step), min_replicas=self.groups - 1)
         yield run, judge(base, run)
-        if not (run.error or draws_at_random(base)):
+        if not (run.error or draws_at_random(base) or base.updates[0, 0].has_planned_batch):
             plan = replace(plan, kind=Kind.AWAY, fault_step=base.updates[1, 0].step or 1)
             run = self._run(plan, min_replicas=self.groups - 1)
             yield run, judge(base, run)
@@ -197,13 +210,13 @@ class Check:
                 *("--master-addr", "127.0.0.1", "--master-port", free_port()),
                 *("--no-python", "--", sys.executable, "-m", "ftkit.lab.port.probe", folder, *self.reference),
             ]
-        devices = self.devices
+        groups, devices = 1 if plan.kind is Kind.STAND_IN else self.groups, self.devices
         # A Trainer that sees several GPUs would spread its replica over them, with a larger batch.
         if not devices and len(gpus := visible_gpus(env)) >= plan.ranks:
             devices = plan.ranks
             env["CUDA_VISIBLE_DEVICES"] = ",".join(islice(cycle(gpus), self.groups * devices))
         return [
-            *("ftkit.cli.main", "launch", "--groups", self.groups, "--devices-per-group", devices),
+            *("ftkit.cli.main", "launch", "--groups", groups, "--devices-per-group", devices),
             *(("--nproc-per-group", self.nproc) if self.nproc else ()),
             *("--restart-delay", 0.05, "--", Path(__file__).with_name("stand_in.py"), os.getpid()),
             *(int(plan.kind is not Kind.UNDISTURBED), folder, *self.script),
@@ -237,7 +250,6 @@ class Check:
     def _follow(self, run: Run, command: Command, folder: Path) -> str:
         """Collect the updates of a run until it ends, and return its error or an empty string."""
         plan = run.plan
-        ranks = range(plan.ranks * (plan.kind in (Kind.ABSENCE, Kind.AWAY)), self.groups * plan.ranks)
         offsets: dict[Path, int] = {}
         deadline = time.monotonic() + self.patience_s
         while time.monotonic() < deadline:
@@ -252,7 +264,7 @@ class Check:
             if len(offsets) > (self.groups + (folder / "killed").exists()) * plan.ranks:
                 return "a process of the script has died, for example because the memory ran out"
             run.has_ended = code == 0
-            if run.has_ended or all((plan.limit - 1, process) in run.updates for process in ranks):
+            if run.has_ended or all((plan.limit - 1, process) in run.updates for process in plan.processes):
                 return ""
             if code:
                 return f"the launcher has exited with code {code}: {command.last_words(1)}"

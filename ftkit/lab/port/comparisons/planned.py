@@ -1,0 +1,44 @@
+"""Compare one replica that runs all planned batches with the planned replicas, under `planned_batch`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.comparisons.common import GROSS, SOON, compare_lengths
+from ftkit.lab.port.findings import Finding, Verdict, difference, failure, percent
+from ftkit.lab.port.noise import error
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Run
+
+_TOLERANCE = 1e-4
+"""The two runs add the same gradients in another order, so their relative difference is at most this."""
+_ROUNDINGS = 8
+"""Weights of a low precision may differ by this many of their rounding errors instead."""
+
+
+def check_stand_in(planned: Run, run: Run) -> Iterator[Finding]:
+    """Require the same rates, gradients and weights in each step, up to rounding.
+
+    Training may amplify rounding errors. A difference is a failure only if it is early, or sudden and large.
+    """
+    pairs = [*zip(planned.of_process(0), run.of_process(0), strict=False)]
+    for usual, update in pairs:
+        tolerance = max(_TOLERANCE, _ROUNDINGS * update.epsilon)
+        for name in usual.rates:
+            if (rate := update.rates.get(name, "missing")) != usual.rates[name]:
+                yield failure(update, difference(name, usual.rates[name], rate), advice.OWN_BATCH)
+                return
+        for name in (GRADIENTS, WEIGHTS):
+            if (found := error(usual.trained[name], update.trained[name])) <= tolerance:
+                continue
+            text = difference(name, usual.trained[name], update.trained[name])
+            if (name == GRADIENTS and update.index < SOON) or found > GROSS:
+                yield failure(update, text, advice.OWN_BATCH)
+            else:
+                text = f"step {update.step}: {text}, which rounding may have caused; check in float64"
+                yield Finding(Verdict.INCONCLUSIVE, text)
+            return
+    yield from compare_lengths(planned, run, advice.OWN_BATCH)
+    if pairs and not run.error:
+        text = f"{run.plan.name}: the rates, gradients and final weights, within {percent(tolerance)}"
+        yield Finding(Verdict.COMPARED, text)
