@@ -132,6 +132,7 @@ generated: $(STAMP)
 	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
 	@$(BIN)/python scripts/wrong_ports.py --output $(JOURNALS)/ports
 	@$(BIN)/python scripts/generate.py --pairs --journal $(JOURNALS)/pairs.jsonl $(ARGS)
+	@$(BIN)/python scripts/generate.py --pairs --planned-batch --start $(SEED) --journal $(JOURNALS)/planned.jsonl $(ARGS)
 	@$(BIN)/python scripts/generate.py --pairs --local --start $(SEED) --journal $(JOURNALS)/local.jsonl $(ARGS)
 
 # The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.

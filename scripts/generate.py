@@ -2,6 +2,7 @@
 
 python scripts/generate.py --pairs
 python scripts/generate.py --pairs --local
+python scripts/generate.py --pairs --planned-batch
 python scripts/generate.py --pairs --device cuda
 python scripts/generate.py --pairs --row 17 --shrink
 python scripts/generate.py --seeds 200 --start 0
@@ -31,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests.generated import devices, local_pairs, pairs, render
+from tests.generated import devices, local_pairs, pairs, planned, render
 from tests.generated.job import gpus
 from tests.generated.judge import Verdict, judge
 from tests.generated.shrink import shrink
@@ -67,6 +68,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--pairs", action="store_true", help="run each pair of features instead of seeds")
     parser.add_argument("--local", action="store_true", help="let --pairs cover local training only")
+    parser.add_argument("--planned-batch", action="store_true", help="let --pairs cover that setting only")
     parser.add_argument("--row", type=int, nargs="+", default=[], help="run these rows of --pairs only")
     parser.add_argument(
         "--journal", type=Path, help="keep the verdicts in this file, and skip the scripts that have passed"
@@ -83,9 +85,10 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=float("inf"), help="start no job after this time")
     parser.add_argument("--output", type=Path, help="the folder for the scripts and logs of the failures")
     arguments = parser.parse_args()
-    if arguments.local and (not arguments.pairs or arguments.device != "cpu"):
-        parser.error("--local needs --pairs, and runs on the CPU")
-    arguments.array = local_pairs if arguments.local else ARRAYS[arguments.device]
+    special = [local_pairs] * arguments.local + [planned] * arguments.planned_batch
+    if special and (not arguments.pairs or arguments.device != "cpu" or len(special) > 1):
+        parser.error("--local and --planned-batch need --pairs, run on the CPU, and exclude each other")
+    arguments.array = special[0] if special else ARRAYS[arguments.device]
     seeds = range(arguments.start, arguments.start + arguments.seeds)
     specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
     specs = {name: replace(spec, device=arguments.device) for name, spec in specs.items()}

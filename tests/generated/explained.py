@@ -32,6 +32,7 @@ def _expected(spec: Spec) -> list[str]:
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
         "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
+        "they also compute the batches of the others": spec.faults and spec.has_parts,
         "is not divided into lanes": spec.divides_stream,
         "because each replica reads its own data": spec.faults and spec.divides_stream,
         "has no length, so ftkit cannot hold a scheduler": spec.faults and has_open_schedule,

@@ -204,6 +204,8 @@ class Job(_Processes):
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "CHECKPOINT_EVERY": spec.checkpoint_every}
         if spec.snapshots:
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "SNAPSHOT_INTERVAL": 0.02}
+        if spec.planned_batch:
+            self._settings["PLANNED_BATCH"] = 1
         if spec.notices:
             self._settings["SIGTERM_NOTICE"] = EXIT_S + 1
         if spec.checks_gradients:

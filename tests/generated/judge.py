@@ -4,6 +4,8 @@ If the job had all its replicas in every step and the order of the data is fixed
 script. Otherwise that script replays the batches that the job has committed, so that no verdict depends on
 when a replica returned. A replica's absence becomes a step in which two ranks have the same batch. The
 replayed batches are then checked by themselves: for example, an epoch must hold each sample once.
+
+With `planned_batch`, the oracle is simply the same job without its faults.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import math
 import re
 from collections import Counter
 from dataclasses import dataclass, replace
-from itertools import cycle, groupby, pairwise
+from itertools import cycle, groupby, pairwise, repeat
 from operator import itemgetter
 from pathlib import Path
 
@@ -24,6 +26,8 @@ from tests.generated.spec import BATCH, Spec
 
 TOLERANCE = 1e-7
 """The scripts compute in float64. Some frameworks round a validation loss to float32."""
+PLANNED_TOLERANCE = 1e-9
+"""Two runs with `planned_batch` differ only in the order of their sums."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +70,9 @@ def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Ver
         try:
             job.run(etcd)
             _check_drift(job)
-            if spec.local == "none":
+            if spec.planned_batch:
+                _compare_with_undisturbed(job, folder / "undisturbed", etcd)
+            elif spec.local == "none":
                 _compare(job, folder / "torch")
             else:
                 from tests.generated import rounds  # It imports torch, which takes seconds.
@@ -149,6 +155,15 @@ def _compare(job: Job, folder: Path) -> None:
     if is_longer:
         _check_rates(spec, rates, [update["planned_rate"] for update in updates[0]])
     _check_ends(job, oracle.processes)
+    _check_log(job, folder)
+
+
+def _compare_with_undisturbed(job: Job, folder: Path, etcd: str) -> None:
+    with Job(replace(job.spec, faults=()), folder, (job.folder / "train.py").read_text()) as calm:
+        calm.run(etcd)
+    sizes = {len(note["members"]) for process in calm.processes for note in process.notes("commit")}
+    _require(sizes == {job.spec.replicas}, f"oracle: the undisturbed run has had {sizes} replicas")
+    _check_ends(job, calm.processes, PLANNED_TOLERANCE)
     _check_log(job, folder)
 
 
@@ -327,11 +342,11 @@ def _dealt(spec: Spec, step: Step):
                 yield rank[micro]
 
 
-def _close(found: object, expected: object) -> bool:
+def _close(found: object, expected: object, tolerance: float = TOLERANCE) -> bool:
     if isinstance(found, list | tuple) and isinstance(expected, list | tuple):
-        return len(found) == len(expected) and all(map(_close, found, expected))
+        return len(found) == len(expected) and all(map(_close, found, expected, repeat(tolerance)))
     if isinstance(found, float) and isinstance(expected, float):
-        return math.isclose(found, expected, rel_tol=TOLERANCE, abs_tol=TOLERANCE)
+        return math.isclose(found, expected, rel_tol=tolerance, abs_tol=tolerance)
     return found == expected
 
 
@@ -362,7 +377,7 @@ def _check_rates(spec: Spec, rates: list[float], planned: list[float]) -> None:
     _require(len(taken) >= min(len(rates), total) - spec.epochs, f"rate: the schedule waits early: {rates}")
 
 
-def _check_ends(job: Job, oracle: list[Process]) -> None:
+def _check_ends(job: Job, oracle: list[Process], tolerance: float = TOLERANCE) -> None:
     """Compare what each process holds at the end of its script, unless it has come too late to join."""
     ended = [process for process in _since_total_loss(job) if process.notes("end")]
     _require(ended, "end: no replica has reached the end of its script")
@@ -377,7 +392,7 @@ def _check_ends(job: Job, oracle: list[Process]) -> None:
         for name in sorted(found.keys() | expected.keys()):
             ours, theirs = found.get(name), expected.get(name)
             values = f"is {ours} instead of {theirs}" if len(f"{ours}{theirs}") < 200 else "differs"
-            _require(_close(ours, theirs), f"{name.partition('.')[0]}: {name} of {who} {values}")
+            _require(_close(ours, theirs, tolerance), f"{name.partition('.')[0]}: {name} of {who} {values}")
 
 
 def _check_log(job: Job, folder: Path) -> None:

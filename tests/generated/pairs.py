@@ -84,13 +84,17 @@ def _surroundings(pair: Pair) -> Iterator[Row]:
 @cache
 def inexpressible() -> dict[Pair, str]:
     """Return the pairs for which the generator has no script, with the reason."""
-    found = {}
-    for pair in PAIRS:
-        if all(_reasons_against(row, pair) for row in _surroundings(pair)):
-            reasons = [_reasons_against(row, pair) for row in _surroundings(pair)]
-            counts = Counter(reason for some in reasons for reason in some)
-            found[pair] = max(min(reasons, key=len), key=counts.get)
-    return found
+    return {pair: reason for pair in PAIRS if (reason := reason_against(pair))}
+
+
+def reason_against(pair: Pair, **fixed: object) -> str:
+    """Return why no script has this pair and the `fixed` features, or "" if one does."""
+    wanted = None if fixed else pair
+    if not all(_reasons_against(row | fixed, wanted) for row in _surroundings(pair)):
+        return ""
+    reasons = [_reasons_against(row | fixed, wanted) for row in _surroundings(pair)]
+    counts = Counter(reason for some in reasons for reason in some)
+    return max(min(reasons, key=len), key=counts.get)
 
 
 def array(seed: int = 0) -> list[Spec]:

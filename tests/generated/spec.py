@@ -99,6 +99,8 @@ class Spec:
     logger: str = "none"
     """The writer logs to a "file" or to a "tracker" of Accelerate, or it saves the "best" model."""
     planned_epochs: bool = False
+    planned_batch: bool = False
+    """Whether the job has that setting. The script then also has dropout, and augments its samples."""
     augments: bool = False
     """Whether the model adds noise to its inputs. No oracle can repeat that noise."""
     noisy: bool = False
@@ -171,7 +173,13 @@ class Spec:
     @property
     def has_fixed_epochs(self) -> bool:
         """Whether an epoch keeps its number of steps while a replica is absent."""
-        return (self.planned_epochs and self.has_length) or self.front == "trainer" or self.loader == "none"
+        is_planned = self.planned_epochs or self.planned_batch
+        return (is_planned and self.has_length) or self.front == "trainer" or self.loader == "none"
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether a rank may have to run an absent one's batches."""
+        return self.planned_batch and self.replicas > 1 and not self.waits
 
     @property
     def divides_stream(self) -> bool:
@@ -208,7 +216,8 @@ def objections(spec: Spec) -> list[str]:
     kinds = {fault.kind for fault in spec.faults}
     has_state = spec.values or spec.ema or spec.objects or work
     has_two, is_local = spec.second_optimizer != "none", spec.local != "none"
-    reasons = _against_local_options(spec) | {
+    reasons = _against_local_options(spec) | _against_planned_batch(spec)
+    reasons |= {
         "the adapters offer no local training": is_local and spec.front != "plain",
         "local training has no loop over epochs or steps": is_local
         and (
@@ -337,7 +346,7 @@ def objections(spec: Spec) -> list[str]:
         and spec.ema
         and not has_loop,
         "the oracle cannot repeat a step of two out of three replicas": spec.replicas > 2
-        and not (spec.waits or is_local),
+        and not (spec.waits or is_local or spec.planned_batch),
         "a frozen replica only delays a job that waits for it": kinds & {"freeze", "hang", "late start"}
         and spec.waits,
         "a job needs checkpoints to survive the loss of all replicas": not (
@@ -373,6 +382,26 @@ def _against_local_options(spec: Spec) -> dict[str, object]:
         "the template accumulates only with the script's own loaders": spec.by_hand
         and (spec.loader, spec.accumulate > 1) == ("ftkit", True),
         "a late start is the first fault": any(fault.kind == "late start" for fault in spec.faults[1:]),
+    }
+
+
+def _against_planned_batch(spec: Spec) -> dict[str, object]:
+    """Return the reasons that concern `planned_batch`, each with whether it applies."""
+    is_manual = spec.front == "lightning" and spec.second_optimizer != "none"
+    has_own_order = spec.seeding == "none" or spec.loader in ("generator", "counting stream")
+    return {
+        "planned_batch refuses this": spec.planned_batch
+        and (
+            spec.local != "none"
+            or spec.loader in ("ftkit", "none")
+            or (spec.divides_stream and spec.replicas > 1)
+            or (is_manual and spec.has_parts)
+        ),
+        "the script's own checkpoint lacks the job's seed or the loader's": spec.planned_batch
+        and (spec.front, spec.own_resume) == ("plain", True)
+        and has_own_order,
+        "Lightning's own resume loses a step of this scheduler": spec.planned_batch
+        and (spec.front, spec.own_resume, spec.scheduler) == ("lightning", True, "plateau"),
     }
 
 

@@ -31,7 +31,7 @@ def test_the_seeds_vary_every_field_and_mostly_keep_the_default_settings():
         "own_resume",
         "notices",
     }
-    of_pairs |= {"checks_gradients", "transport", "divides", "per_rank"}
+    of_pairs |= {"checks_gradients", "transport", "divides", "per_rank", "planned_batch"}
     of_pairs |= {"device", "pin_memory", "autocast", "fused"}
     of_pairs |= {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
     of_pairs |= {"state", "counts_first"}
