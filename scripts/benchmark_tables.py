@@ -77,16 +77,17 @@ TABLES = {
             "Mean replicas": "{replicas:.1f}",
             "Samples": "{samples:,}",
             "Loss after all steps": _ranged("loss", 3),
-            "Difference from DDP with the same seed": _ranged("over_ddp", 3),
-            "DDP's steps to that loss": "{ddp_steps_to_loss[0]:.0f}",
+            "Difference from the undisturbed run": _ranged("difference", 3),
+            "That run's steps to this loss": "{steps_to_loss[0]:.0f}",
             "Loss after equal samples": _ranged("loss_at_equal_samples", 3),
         },
         {
             system: Row(label, pick=_where("rows", "system", system))
             for system, label in {
                 "ddp": "DDP without faults",
-                "fixed": "ftkit, fixed batch",
-                "shrinking": "ftkit, shrinking batch",
+                "undisturbed": "ftkit without faults",
+                "planned": "ftkit with faults and `planned_batch`",
+                "shrinking": "ftkit with faults and a shrinking batch",
             }.items()
         },
     ),

@@ -1,12 +1,14 @@
-"""Train a small language model through a trace of spot machines, and compare its held-out loss with DDP's.
+"""Train a small language model through a trace of spot machines, and compare its held-out losses.
 
 python scripts/loss_curve.py --trace p3-trace.csv --plot loss.svg
 
-Each seed trains three times, from the same weights and on the same order of samples:
+Each seed trains four times with dropout, from the same weights and on the same order of samples. ftkit's
+loop is that of the README's stage 2:
 
-  ddp        torch's DDP with all replicas, and without faults
-  fixed      ftkit under the trace's faults, with `global_batch_size`
-  shrinking  ftkit under the same faults, with a global batch that follows the number of replicas
+  ddp          torch's DDP with all replicas, and without faults
+  undisturbed  ftkit with `planned_batch`, and without faults
+  planned      the same job under the trace's faults
+  shrinking    ftkit under the same faults, with `planned_epochs` instead
 
 The trace is compressed to the run's steps. A preempted replica is killed with its keeper, and an arriving
 one is a new process. The text is that of Python's standard library. The learning rate is constant after a
@@ -33,7 +35,7 @@ from statistics import fmean
 import numpy as np
 import torch
 import torch.distributed as dist
-from loss_chart import Curve, as_svg
+from loss_chart import LINES, Curve, as_svg
 from tiny_lm import LanguageModel, Windows, read_text
 from torch.utils.data import DataLoader, DistributedSampler, Subset
 
@@ -45,11 +47,12 @@ from ftkit.lab.bench.figures import Row, as_text, exit_with_parent
 from ftkit.lab.bench.harness import scratch
 from ftkit.lab.job import PATIENCE_S
 
-SYSTEMS = ("ddp", "fixed", "shrinking")
+SYSTEMS = ("ddp", "undisturbed", "planned", "shrinking")
 WIDTH, LAYERS, CONTEXT = 64, 2, 32
 BATCH, HELD_OUT = 8, 512
 """The samples per replica and step, and those that no run trains on."""
 RATE, WARM_UP_STEPS = 3e-3, 30
+DROPOUT = 0.1
 EVALUATE_EVERY = 20
 SLOW_STEP_S = 0.5
 """How long a step takes while a change is due. Otherwise a join would stand for many minutes of the trace."""
@@ -81,6 +84,9 @@ class Training:
         torch.manual_seed(run.seed)
         self._run = run
         self.model = LanguageModel(WIDTH, LAYERS, CONTEXT)
+        self.model.blocks = torch.nn.Sequential(
+            *(one for block in self.model.blocks for one in (block, torch.nn.Dropout(DROPOUT)))
+        )
         self.optimizer = torch.optim.AdamW(self.model.parameters(), RATE, fused=True)
         self.scheduler = torch.optim.lr_scheduler.LinearLR(self.optimizer, 0.05, total_iters=WARM_UP_STEPS)
         windows = Windows(read_text(4_000_000), CONTEXT)
@@ -88,14 +94,15 @@ class Training:
         self._held_out = torch.stack([windows[index] for index in indices[:HELD_OUT]])
         trained = indices[HELD_OUT:]
         random.Random(run.seed).shuffle(trained)
-        self.data = Subset(windows, trained)
+        self.data = Subset(windows, trained[: len(run.nodes) * run.replicas * BATCH])
 
     def log(self, step: int, samples: int, replicas: int, *, evaluates: bool) -> None:
         """Log a committed step, with the held-out loss if that is due."""
         entry: Row = {"step": step, "samples": samples, "replicas": replicas}
         if evaluates and (step % EVALUATE_EVERY == 0 or step == len(self._run.nodes)):
             with torch.no_grad():
-                entry["loss"] = self.model(self._held_out).item()
+                entry["loss"] = self.model.eval()(self._held_out).item()
+            self.model.train()
         with self._run.journal.open("a") as journal:
             journal.write(json.dumps(entry) + "\n")
 
@@ -103,10 +110,11 @@ class Training:
 def train_with_ddp(run: Run, node: int) -> None:
     """Train as one rank of plain DDP."""
     own = Training(run)
+    torch.manual_seed(run.seed * run.replicas + node)
     dist.init_process_group("gloo", f"file://{run.folder}/store", world_size=run.replicas, rank=node)
     model = torch.nn.parallel.DistributedDataParallel(own.model)
     loader = DataLoader(own.data, BATCH, sampler=DistributedSampler(own.data, shuffle=False))
-    for step, batch in zip(range(1, len(run.nodes) + 1), loader, strict=False):
+    for step, batch in enumerate(loader, 1):
         own.optimizer.zero_grad()
         model(batch).backward()
         own.optimizer.step()
@@ -124,27 +132,29 @@ def train_with_ftkit(run: Run, node: int) -> None:
         etcd=run.etcd,
         job=f"{run.system}-{run.seed}",
         replica_id=str(node),
-        expected_replicas=len(run.nodes[0]),
+        expected_replicas=run.replicas,
+        planned_batch=run.system != "shrinking",
+        planned_epochs=run.system == "shrinking",
         keeper_log="ERROR",
     )
-    model, optimizer, scheduler = ftkit.prepare(manager, own.model, own.optimizer, own.scheduler)
-    size = BATCH * run.replicas if run.system == "fixed" else None
-    loader = ftkit.DataLoader(manager, own.data, BATCH, shuffle=False, epochs=1, global_batch_size=size)
-    for batches in loader:
-        optimizer.zero_grad()
-        for batch in batches if size else [batches]:
-            (model(batch) * loader.loss_scale).backward()
-        optimizer.step()
-        scheduler.step()
-        if not optimizer.committed:
-            continue
-        step, members = manager.current_step(), {int(name) for name in manager.members()}
-        evaluates = node == max(sorted(members), key=last_step.__getitem__)
-        own.log(step, loader.num_trained, len(members), evaluates=evaluates)
-        if step == len(run.nodes):
-            break
-        if members != run.nodes[step]:
-            time.sleep(SLOW_STEP_S)
+    loader = DataLoader(own.data, BATCH, sampler=DistributedSampler(own.data, 1, 0, shuffle=False))
+    model, optimizer, loader, scheduler = ftkit.prepare(
+        manager, own.model, own.optimizer, loader, own.scheduler
+    )
+    for _ in manager.epochs(1):
+        for batch in loader:
+            optimizer.zero_grad()
+            for part in ftkit.parts(batch):
+                model(part).backward()
+            optimizer.step()
+            scheduler.step()
+            if not optimizer.committed:
+                continue
+            step, members = manager.current_step(), {int(name) for name in manager.members()}
+            evaluates = node == max(sorted(members), key=last_step.__getitem__)
+            own.log(step, manager.batches_committed() * BATCH, len(members), evaluates=evaluates)
+            if step < len(run.nodes) and members != run.nodes[step]:
+                time.sleep(SLOW_STEP_S)
     manager.shutdown()
 
 
@@ -181,7 +191,7 @@ def _follow(run: Run) -> Iterator[Row | None]:
 def train(run: Run) -> list[Row]:
     """Start and kill replicas as the run's steps pass, and return one entry for each step."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["__main__", "torch._dynamo", "ftkit.preparation", "ftkit.data.loader"])
+    context.set_forkserver_preload(["__main__", "torch._dynamo", "ftkit.preparation"])
     running: dict[int, BaseProcess] = {}
     steps: dict[int, Row] = {}
     step, heard_at = 0, time.monotonic()
@@ -218,7 +228,7 @@ def nodes_by_step(periods: Sequence[trace.Period], steps: int) -> list[frozenset
 
 
 def summary(
-    runs: Sequence[list[Row]], curves: Sequence[Curve], of_ddp: Sequence[Curve], samples: float
+    runs: Sequence[list[Row]], curves: Sequence[Curve], undisturbed: Sequence[Curve], samples: float
 ) -> Row:
     """Return a system's figures. Each spread holds the mean, the minimum and the maximum of the seeds."""
 
@@ -226,16 +236,16 @@ def summary(
         return [round(value, 4) or 0.0 for value in (fmean(values), min(values), max(values))]  # not -0.0
 
     at_samples = [curve.loss_at(samples) for curve in curves]
-    pairs = [*zip(curves, of_ddp, strict=True)]
+    pairs = [*zip(curves, undisturbed, strict=True)]
     return {
         "system": curves[0].system,
         "replicas": round(fmean(entry["replicas"] for run in runs for entry in run), 2),
         "samples": round(fmean(run[-1]["samples"] for run in runs)),
         "loss": spread([curve.losses[-1] for curve in curves]),
-        "over_ddp": spread([own.losses[-1] - ddp.losses[-1] for own, ddp in pairs]),
+        "difference": spread([own.losses[-1] - calm.losses[-1] for own, calm in pairs]),
         "equal_samples": round(samples),
         "loss_at_equal_samples": spread(at_samples),
-        "ddp_steps_to_loss": spread([ddp.steps_to(own.losses[-1]) for own, ddp in pairs]),
+        "steps_to_loss": spread([calm.steps_to(own.losses[-1]) for own, calm in pairs]),
     }
 
 
@@ -264,7 +274,7 @@ def main() -> None:
         for seed in range(args.seeds):
             for system in SYSTEMS:
                 print(f"seed {seed}: {system}", file=sys.stderr)
-                plan = [frozenset(range(args.replicas))] * args.steps if system == "ddp" else nodes
+                plan = [frozenset(range(args.replicas))] * args.steps if system in SYSTEMS[:2] else nodes
                 with scratch() as folder:
                     place = {"folder": folder, "etcd": etcd.endpoints[0]}
                     run = Run(system=system, seed=seed, replicas=args.replicas, nodes=plan, **place)
@@ -275,12 +285,12 @@ def main() -> None:
         "steps": args.steps,
         "kills": sum(len(before - after) for before, after in pairwise(nodes)),
         "joins": len(frozenset().union(*nodes) - nodes[0]),
-        "rows": [summary(runs[system], curves[system], curves["ddp"], samples) for system in SYSTEMS],
+        "rows": [summary(runs[system], curves[system], curves["undisturbed"], samples) for system in SYSTEMS],
         "each": [curve._asdict() for system in SYSTEMS for curve in curves[system]],
     }
     if args.plot:
         replicas = [entry["replicas"] for entry in runs["shrinking"][0]]
-        args.plot.write_text(as_svg(curves, replicas), encoding="utf-8")
+        args.plot.write_text(as_svg({system: curves[system] for system in LINES}, replicas), encoding="utf-8")
     print(json.dumps(results) if args.json else as_text(results))
 
 

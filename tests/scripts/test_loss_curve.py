@@ -1,4 +1,4 @@
-"""`scripts/loss_curve.py` compares runs through a trace with DDP."""
+"""`scripts/loss_curve.py` compares runs through a trace with undisturbed ones."""
 
 import json
 import runpy
@@ -18,16 +18,16 @@ TRACE = "0,add,a\n0,add,b\n100000,remove,a\n200000,add,c\n480000,remove,b\n"
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(240)
-def test_a_fixed_batch_reaches_ddps_loss_through_faults_and_a_shrinking_one_sees_fewer_samples(tmp_path):
+def test_a_planned_batch_keeps_its_loss_through_faults_and_a_shrinking_one_sees_fewer_samples(tmp_path):
     (tmp_path / "trace.csv").write_text(TRACE)
     flags = "--trace trace.csv --replicas 2 --steps 40 --seeds 1 --plot loss.svg --json"
     command = [sys.executable, SCRIPTS / "loss_curve.py", *flags.split()]
     results = json.loads(subprocess.check_output(command, cwd=tmp_path, env=environment({})))
-    ddp, fixed, shrinking = results["rows"]
+    ddp, undisturbed, planned, shrinking = results["rows"]
     assert (results["kills"], results["joins"]) == (2, 1)
-    assert 1 < fixed["replicas"] < 2
-    assert fixed["loss"] == pytest.approx(ddp["loss"], abs=2e-4)
-    assert shrinking["samples"] < fixed["samples"] == ddp["samples"]
+    assert 1 < planned["replicas"] < 2
+    assert planned["loss"] == pytest.approx(undisturbed["loss"], abs=2e-4)
+    assert shrinking["samples"] < planned["samples"] == ddp["samples"]
     table = runpy.run_path(str(SCRIPTS / "benchmark_tables.py"))["TABLES"]["loss"]
     assert all(table.cells(shrinking))
     assert len(ElementTree.parse(tmp_path / "loss.svg").findall(".//{*}polyline")) == 6
