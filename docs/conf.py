@@ -21,6 +21,7 @@ docs/first-script
 :hidden:
 docs/porting
 docs/programs
+docs/planned-batch
 docs/data
 docs/checkpoints
 docs/loops

@@ -28,15 +28,16 @@ model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 3))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
 best = {"loss": math.inf}
-manager = ftkit.Manager(state={"best": best}, planned_epochs=True)
+manager = ftkit.Manager(state={"best": best}, planned_batch=True)
 model, optimizer, loader, scheduler = ftkit.prepare(manager, model, optimizer, loader, scheduler)
 
 for epoch in manager.epochs(EPOCHS):
     sampler.set_epoch(epoch)
     model.train()
-    for x, y in loader:
+    for batch in loader:
         optimizer.zero_grad()
-        functional.cross_entropy(model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            functional.cross_entropy(model(x), y).backward()
         optimizer.step()
     scheduler.step()
 

@@ -54,11 +54,11 @@ def test_a_replica_is_lost_and_comes_back(
     assert mine["step"] == mine["committed"] == num_steps
 
 
-def test_the_port_of_the_ddp_script_adds_or_changes_at_most_six_lines() -> None:
+def test_the_port_of_the_ddp_script_adds_or_changes_at_most_eight_lines() -> None:
     before, after = ((EXAMPLES / name).read_text().splitlines() for name in ("ddp.py", "ddp_ported.py"))
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ") and line[2:]]
     added.remove("import ftkit")
-    assert 0 < len(added) <= 6, added
+    assert 0 < len(added) <= 8, added
 
 
 @pytest.mark.slow

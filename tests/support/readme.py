@@ -10,7 +10,7 @@ def script(stage: int) -> str:
     """Return the script after the first or the second stage."""
     first, second = re.findall(r"^```diff\n(.*?)^```", TEXT, flags=re.S | re.M)
     source = "".join(f"{line[1:]}\n" for line in first.splitlines() if not line.startswith("-"))
-    for old, new in re.findall(r"^-(.*\n)(?:\+(.*\n))?", second, flags=re.M) if stage == 2 else ():
+    for old, new in re.findall(r"^-(.*\n)((?:\+.*\n)*)", second, flags=re.M) if stage == 2 else ():
         assert old in source
-        source = source.replace(old, new)
+        source = source.replace(old, re.sub(r"(?m)^\+", "", new))
     return source
