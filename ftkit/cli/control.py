@@ -23,7 +23,7 @@ from ftkit.core.model import Control, Record
 from ftkit.dashboard.job import Job, decode, read
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError
 from ftkit.etcd.client import Etcd, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, encode
+from ftkit.etcd.keys import JobKeys, Stats, encode
 
 T = TypeVar("T")
 
@@ -177,6 +177,13 @@ def new_request(what: str, name: str) -> Control:
     return Control(what=what, replica_id=name, by=f"{user}@{socket.gethostname()}", time=time.time())
 
 
+def _hung(etcd: Etcd, keys: JobKeys, name: str) -> Stats | None:
+    """Return the metrics of a group that is excluded as hung. It has no record, but its keeper listens."""
+    found = etcd.get(keys.stats_of(name))
+    stats = None if found is None else decode(found.value, Stats)
+    return stats if isinstance(stats, Stats) and stats.hang else None
+
+
 def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> str:
     """Write a drain or evict request for the replica group `name` to etcd.
 
@@ -186,14 +193,14 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
 
     keys = JobKeys(job)
     found = etcd.get(keys.member_of(name))
-    if found is None:
+    record = _hung(etcd, keys, name) if found is None else decode(found.value, Record)
+    if record is None:
         raise not_live(etcd, job, name)
-    record = decode(found.value, Record)
     if isinstance(record, str):
         raise FtkitError(f"the etcd record of replica group {name} cannot be decoded: {record}")
     control = new_request(what, name)
     # Write only if the incarnation is unchanged, so that its successor does not receive the request.
-    same = [Unchanged(found.key, found.mod_revision)]
+    same = [Unchanged(keys.member_of(name), 0 if found is None else found.mod_revision)]
     same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in _TO_LEAVE]
     if not etcd.txn(same, [Put(keys.control_of(what, name), encode(control))]).succeeded:
         raise FtkitError(
@@ -212,7 +219,7 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
 
     def left() -> str | None:
         found = etcd.get(keys.member_of(name))
-        record = None if found is None else decode(found.value, Record)
+        record = _hung(etcd, keys, name) if found is None else decode(found.value, Record)
         is_there = isinstance(record, str) or (record is not None and record.incarnation == incarnation)
         return None if is_there else "left"
 

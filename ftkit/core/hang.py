@@ -6,12 +6,14 @@ failed, or the peer has continued without this group.
 
 A hung group is first excluded from the quorum. If it recovers, it copies a peer's state and rejoins. If it
 still makes no progress, it is killed. An exclusion is cheap and a kill is not (invariant I16). A group that
-is between two steps may be evaluating or saving, so it gets much more time. The last holder of the newest
-state is never killed. The module does no I/O, and the caller passes in the time.
+is between two steps may be evaluating or saving, so it gets much more time, unless it has been told to
+leave. The last holder of the newest state is never killed. The module does no I/O, and the caller passes in
+the time.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from enum import Enum
 from typing import NamedTuple
@@ -109,13 +111,20 @@ class HangDetector:
         return max(0.0, self.longest_s - self.idle_s)
 
     def observe(
-        self, activity: Activity, complaint: int, passed_s: float, *, is_last_holder: bool
+        self,
+        activity: Activity,
+        complaint: int,
+        passed_s: float,
+        *,
+        is_last_holder: bool,
+        leave_within_s: float = math.inf,
     ) -> Verdict | None:
         """Check the replica group for a hang, and return the action to take, or None.
 
         Call this method periodically. `passed_s` is the number of seconds since the previous call.
         `complaint` is the id of the newest quorum in which the group kept its peers waiting, or 0.
         `is_last_holder` means that no other group is known to hold this group's state or a newer one.
+        `leave_within_s` shortens the time from the exclusion to the kill, for a group that is told to leave.
         """
         has_moved = self._count_idle_time(activity, passed_s)
         is_new, self._complaint = complaint != self._complaint, complaint
@@ -126,7 +135,9 @@ class HangDetector:
                 self.hangs = self.is_awaited = False
                 return Verdict.IS_BACK
             self._excluded_s = 0.0 if has_moved or is_last_holder else self._excluded_s + passed_s
-            is_due = self._excluded_s >= self.grace_s and self.idle_s >= activity.allowed_s
+            is_due = (
+                self._excluded_s >= min(self.grace_s, leave_within_s) and self.idle_s >= activity.allowed_s
+            )
             return Verdict.STAYS_HUNG if is_due else None
         # If this group was idle only briefly, the peer has waited for another group.
         self.is_awaited = (

@@ -86,7 +86,7 @@ class Member:
         """
         self._entered: ev.Entered | None = None
         self.want: ev.Want | None = None
-        self.leaving = self.was_asked = False
+        self.leaving = self.was_asked = self._has_drain = False
         self.ticket: Ticket | None = None
         self.last_quorum: Quorum | None = None
         self.departed: Departed | None = None
@@ -256,6 +256,11 @@ class Member:
         """Return whether this group's quorum has ended, and its ranks have not requested another one."""
         quorums = [quorum for quorum in (self.running, self.following) if quorum is not None]
         return bool(quorums) and all(quorum.id in self._over for quorum in quorums)
+
+    @property
+    def is_told_to_leave(self) -> bool:
+        """Whether a signal or an operator has told this group to leave. Hung ranks report no drain."""
+        return self.was_asked or self._has_drain
 
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state (I16)."""
@@ -696,5 +701,6 @@ class Member:
     def _obey(self) -> None:
         for what in ("drain", "evict"):
             if f"{what}/{self.replica_id}" in self.seen.control:
+                self._has_drain = True
                 self._emit(f"leave {what}", ev.Leave(what), once=True)
                 self._emit(f"ack {what}", ev.AckControl(what))

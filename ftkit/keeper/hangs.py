@@ -6,6 +6,7 @@ The keeper does this, because a hung trainer may hold the GIL. `core/hang.py` ma
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
@@ -78,7 +79,11 @@ class HangMonitor:
         if self.trains_locally:
             confirmed = self._missed_round(before, passed_s) or confirmed
         was_awaited, is_last_holder = detector.is_awaited, self._member.is_last_holder()
-        verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)
+        # Within one lease, the keeper learns whether the other holders of the state have died.
+        limit_s = self._settings.lease_ttl if self._member.is_told_to_leave else math.inf
+        verdict = detector.observe(
+            self._activity(), confirmed, passed_s, is_last_holder=is_last_holder, leave_within_s=limit_s
+        )
         awaited_s = detector.section_left_s(passed_s, is_missed=self._member.is_missed())
         if detector.is_awaited and not was_awaited:
             awaited_s = detector.longest_s

@@ -65,6 +65,7 @@ class Line(msgspec.Struct, kw_only=True):
     version: str = ""
     sha256: str = ""
     kind: str = ""
+    phase: str = ""
     bytes: int = 0
     bytes_over_group: int = 0
     """How many bytes of the state this replica received over the process group instead of HTTP."""

@@ -173,6 +173,8 @@ class Review:
             return 0, f"ended without a checkpoint of its last step {after}"
         if (code in (0, LEFT_EXIT) and is_stopped) or (code == 0 and outcome.view.asked):
             return 0, f"left gracefully {after}"
+        if outcome.view.asked and self._blame.failure.kind is Kind.HANG:
+            return 0, f"was told to leave while it hung, and was killed {after}"
         if code in STOP_CODES and is_stopped:
             return 0, f"stopped by {describe_code(128 - code)} as requested {after}"
         return code, f"{'ended well' if code == 0 and self._history.joined else how} {after}"

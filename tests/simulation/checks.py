@@ -279,13 +279,17 @@ class Checks:
             self.copied_at[trainer.incarnation] = self.job.world.now
 
     def _kill_is_harmless(self, trainer: Trainer, *, is_between_steps: bool) -> None:
-        """Check I16: a kill cuts no evaluation short, and destroys no state that exists only once.
+        """Check I16: a kill cuts no evaluation short unasked, and destroys no state that exists only once.
 
         A keeper learns late of a peer's death, so it is enough that a copy has existed recently.
         """
         now = self.job.world.now
         idle_s = now - self.hung_at[trainer.incarnation]
-        if is_between_steps and idle_s < BETWEEN_STEPS_S - PATIENCE_S:
+        if (
+            is_between_steps
+            and not trainer.keeper.machine.is_told_to_leave
+            and idle_s < BETWEEN_STEPS_S - PATIENCE_S
+        ):
             raise Violation("I16", f"{trainer.name} is killed after {idle_s:.1f} s between two steps")
         if now - self.copied_at.get(trainer.incarnation, -math.inf) > HANG_GRACE_S:
             raise Violation("I16", f"{trainer.name} is killed although only it holds {trainer.version}")

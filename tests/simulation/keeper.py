@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections import deque
 from typing import TYPE_CHECKING
 
@@ -97,7 +98,11 @@ class Keeper:
         complaint = machine.complaint()  # It counts one check later, as in `HangMonitor`.
         confirmed, self._complaint = min(complaint, self._complaint), complaint
         verdict = detector.observe(
-            trainer.activity(), confirmed, CHECK_S, is_last_holder=machine.is_last_holder()
+            trainer.activity(),
+            confirmed,
+            CHECK_S,
+            is_last_holder=machine.is_last_holder(),
+            leave_within_s=HANG_GRACE_S if machine.is_told_to_leave else math.inf,
         )
         awaited_s = detector.section_left_s(CHECK_S, is_missed=machine.is_missed())
         if detector.is_awaited and not was_awaited:

@@ -6,6 +6,7 @@ The trainers' journals show which groups are healthy, and therefore which group 
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
 
 from ftkit.lab.chaos.gauges import Gauges
@@ -16,7 +17,7 @@ from ftkit.lab.faults.proxy import Proxy
 from ftkit.lab.faults.strikes import Undo, confirm
 from ftkit.lab.job import LocalJob, Setup, find_script
 from ftkit.lab.journal import Line
-from ftkit.lab.processes import keepers_of
+from ftkit.lab.processes import Victim, is_trainer, keepers_of
 
 ETCD = "etcd"
 """The name that is used as a fault's target if the fault hits etcd or all replica groups.
@@ -58,6 +59,7 @@ class ChaosJob(LocalJob):
         Separate proxies let a network fault hit one group only.
         """
         self._next_reading = 0.0
+        self._drains_all_hangs = False
 
     def start(self) -> None:
         """Start etcd and all replica groups.
@@ -92,6 +94,7 @@ class ChaosJob(LocalJob):
         lines, now = super().look(), time.monotonic()
         if now >= self._next_reading:
             self._next_reading = now + GAUGE_EVERY_S
+            self._drain_hung(now)
             for name in self.names:
                 life = self.history.newest_life(name)
                 if life is not None:
@@ -101,6 +104,22 @@ class ChaosJob(LocalJob):
         return lines
 
     # -- faults --------------------------------------------------------------------------------------
+
+    def end_faults(self) -> None:
+        """Undo all lasting faults, and drain each replica that hangs or is about to."""
+        self.lasting.take_back(all=True)
+        self._drains_all_hangs = True
+
+    def _drain_hung(self, now: float) -> None:
+        """Drain a trainer that hangs between two steps, because its keeper would wait ten times `timeout`."""
+        drained = {line.pid for line in self.history.faults if line.kind == "SIGTERM"}
+        for line in self.history.faults:
+            is_due = line.phase == "loader" and now > line.monotonic + 2 * self.setup.timeout
+            if line.kind == "hang" and line.pid not in drained and (is_due or self._drains_all_hangs):
+                hung = Victim(
+                    line.replica, line.pid, self._faults, partial(is_trainer, line.pid, line.replica)
+                )
+                hung.strike("drain", may_be_dead=True)
 
     def ready_for(self, fault: Fault) -> bool:
         """Return whether the fault may be injected now.

@@ -14,6 +14,9 @@ from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.oracle.judge import judge
 from ftkit.lab.oracle.survivors import longest_pauses, pauses, unasked_exits
 
+END_S = 120.0
+"""How many seconds the job gets to recover after the last fault, beyond the `timeout` that ends a hang."""
+
 
 def say(text: str) -> None:
     """Print a timestamped progress message to stderr."""
@@ -48,8 +51,8 @@ def play(
         etcd_bytes = [job.etcd.db_bytes()]
         strikes, skipped = run_faults(job, faults, seconds=seconds, patience_s=patience_s, say=say)
         until = time.monotonic()
-        job.lasting.take_back(all=True)
-        job.gather(patience_s)
+        job.end_faults()
+        job.gather(min(patience_s, job.setup.timeout + END_S))
         etcd_bytes.append(job.etcd.db_bytes())
         stopped = time.monotonic()
     for life in unasked_exits(job.history, stopped):

@@ -71,6 +71,24 @@ def test_a_hung_replica_is_excluded_named_and_killed(c: Cluster, place: str, gil
     c.check_versions()
 
 
+@pytest.mark.parametrize(("how", "gil"), [("SIGTERM", False), pytest.param("drain", True, marks=extended)])
+def test_a_hung_replica_that_is_told_to_leave_is_killed_before_hang_grace(
+    c: Cluster, etcd_url: str, how: str, gil: bool
+) -> None:
+    """It can never reach the step boundary at which it would leave."""
+    healthy, hung = c.start_all(2, hang_grace=FOR_GOOD, lease_ttl=3)
+    since = stop(c, hung, place="loader", gil=gil, seconds=FOR_GOOD)
+    c.wait(
+        lambda: healthy.commits(since, 1) and "trainer-1 hangs" in hung.stderr(), "the exclusion", [healthy]
+    )
+    if how == "drain":
+        main(["drain", "trainer-1", "--etcd", etcd_url, "--job", c.env["FTKIT_JOB"]])
+    else:
+        hung.process.terminate()
+    assert hung.process.wait(60) == -signal.SIGKILL
+    assert healthy.alive
+
+
 @pytest.mark.parametrize("place", ["forward", "loader", "update"])
 @extended
 @pytest.mark.timing
