@@ -7,13 +7,14 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ftkit.checkpoint.storage import Storage
 from ftkit.core.goodput import PAUSE_FACTOR, PAUSE_S
+from ftkit.lab.chaos.job import NO_EFFECT
 from ftkit.lab.faults.kinds import SICK, TOTAL
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line
@@ -77,7 +78,8 @@ def injected(history: History) -> list[Injected]:
         same = [f for f in history.faults if (f.kind, f.replica) == (line.kind, line.replica)]
         together = [f for f in same if abs(f.monotonic - line.monotonic) < 0.5]
         together = [f for f in same if f in wave] if line in wave else together
-        if line.kind == "SIGCONT" or line is not together[0]:
+        following = next((f.kind for f in history.faults[at + 1 :] if f.replica == line.replica), "")
+        if line.kind == "SIGCONT" or NO_EFFECT in (line.kind, following) or line is not together[0]:
             continue
         if line.kind == "SIGKILL" and any(
             (f.kind, f.pid) == ("raise", line.pid) for f in history.faults[:at]
@@ -186,6 +188,16 @@ def lost_s(history: History) -> float:
     return total_s
 
 
+def agrees(lost: Mapping[str, float], by_journals_s: float) -> bool:
+    """Return whether the report's lost seconds by cause are those that `lost_s` has found in the journals.
+
+    A checkpoint holds up a step briefly, and longer on busy cores. The report counts all of that time, but
+    the journals show it only where it makes a pause.
+    """
+    total_s, margin_s = sum(lost.values()), TOLERANCE * by_journals_s
+    return total_s - lost.get("checkpoints", 0.0) - margin_s <= by_journals_s <= total_s + margin_s
+
+
 def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
     """Return whether the report of a stopped job is true, and the lines that say so."""
     command = [sys.executable, "-m", "ftkit.cli.main", "report", "--json", directory]
@@ -199,13 +211,14 @@ def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
     drained = [entry for entry in report["departures"] if entry["time"] < last_start[entry["replica"]]]
     recoveries = [(e.replica, e.time) for e in read(Storage(directory))[0] if e.kind == "back"]
     wrong = compare(faults, [*report["faults"], *drained], offset_s, recoveries)
-    ours, theirs = sum(report["goodput"]["lost_s"].values()) if report["goodput"] else 0.0, lost_s(history)
-    if abs(ours - theirs) > TOLERANCE * theirs:
+    lost, theirs = report["goodput"]["lost_s"] if report["goodput"] else {}, lost_s(history)
+    if not agrees(lost, theirs):
         wrong.append(f"the lost time differs from the journals' by more than {TOLERANCE:.0%}")
     named = sum(bool(fault.must) for fault in faults)
     summary = (
         f"ftkit report: {len(report['faults']) + len(drained)} entries for {named} faults to name, "
         f"and {len(faults) - named} that may go unnoticed; "
-        f"{ours:.1f} s lost, and {theirs:.1f} s by the journals"
+        f"{sum(lost.values()):.1f} s lost, {lost.get('checkpoints', 0):.1f} s of them to checkpoints, "
+        f"and {theirs:.1f} s by the journals"
     )
     return not wrong, [summary, *(f"  FAILED  {text}" for text in wrong)]

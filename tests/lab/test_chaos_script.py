@@ -159,3 +159,17 @@ def test_the_report_names_the_injected_faults_after_total_losses(tmp_path: Path)
     done = chaos("--audit", "--groups=2", "--lease-ttl=5", *faults, "--out", tmp_path, timeout_s=550)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "entries for 7 faults to name" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("lost", "is_true"),
+    [
+        ({"failures": 209, "checkpoints": 27}, True),
+        ({"failures": 182, "checkpoints": 27}, True),
+        ({"failures": 236}, False),
+        ({"failures": 150, "checkpoints": 27}, False),
+    ],
+)
+def test_only_the_time_of_checkpoints_may_be_missing_from_the_journals(lost, is_true):
+    audit = runpy.run_path(str(SCRIPT.with_name("chaos_audit.py")))
+    assert audit["agrees"](lost, 209) == is_true

@@ -14,7 +14,7 @@ from ftkit.lab.faults.kinds import PARTITIONS, TABLE, TOTAL
 from ftkit.lab.faults.netns import Machines
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.proxy import Proxy
-from ftkit.lab.faults.strikes import Undo, confirm
+from ftkit.lab.faults.strikes import NoEffect, Undo, confirm
 from ftkit.lab.job import LocalJob, Setup, find_script
 from ftkit.lab.journal import Line
 from ftkit.lab.processes import Victim, is_trainer, keepers_of
@@ -25,6 +25,8 @@ ETCD = "etcd"
 The simulated host that runs etcd and its proxies has this name too.
 """
 GAUGE_EVERY_S = 5.0
+NO_EFFECT = "no-effect"
+"""The kind of the journal's line that withdraws the previous fault of the same replica."""
 
 
 def trainer(folder: Path, step_time_s: float, sync_every: int | None = None) -> tuple[object, ...]:
@@ -152,6 +154,15 @@ class ChaosJob(LocalJob):
         if TABLE[kind].act:
             return super().strike(fault)
         self.note("fault", kind=kind, replica="" if fault.victim < 0 else name)
+        try:
+            self.lasting.add(fault.lasting, name, self._inject(fault, name))
+        except NoEffect:
+            self.note("fault", kind=NO_EFFECT, replica="" if fault.victim < 0 else name)
+            raise
+        return str(fault)
+
+    def _inject(self, fault: Fault, name: str) -> Undo | None:
+        kind = fault.kind
         undo: Undo | None
         if kind in TOTAL:
             victims = [*map(self.victim, self.names)]
@@ -168,8 +179,7 @@ class ChaosJob(LocalJob):
             undo = self._disturb(name, fault)
         else:
             undo = self.etcd.strike(kind, fault.chance, name)
-        self.lasting.add(fault.lasting, name, undo)
-        return str(fault)
+        return undo
 
     def _disturb(self, name: str, fault: Fault) -> Undo | None:
         """Inject a fault between a group and etcd, and wait until it has hit some of the group's traffic."""
