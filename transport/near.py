@@ -33,8 +33,9 @@ _PROBE: Final = np.frombuffer(bytearray(os.urandom(16)), np.uint8)
 """Random bytes with which a client tests whether it can read this process's memory.
 
 The server sends the address and the value of these bytes. If the client reads the same value at that address,
-it has reached the right process.
+it has reached the right process. A forked process therefore needs other bytes.
 """
+os.register_at_fork(after_in_child=lambda: np.copyto(_PROBE, np.frombuffer(os.urandom(16), np.uint8)))
 
 Piece = tuple[int, int]
 """A range of memory, as (address, number of bytes)."""

@@ -26,8 +26,16 @@ _waiting: list[tuple[subprocess.Popen[bytes], dict[str, str]]] = []
 
 
 def spawn_ahead() -> None:
-    """Create the keeper process that the next call of `spawn` returns."""
-    _waiting.append((_create(), _environment()))
+    """Create the keeper process that the next call of `spawn` returns, unless there is one."""
+    if not _waiting:
+        _waiting.append((_create(), _environment()))
+
+
+def forget_ahead() -> None:
+    """In a forked child, close the pipes to the keeper that the parent has created ahead of time."""
+    while _waiting:
+        with _waiting.pop()[0]:  # It is no child of this process, so the wait ends at once.
+            pass
 
 
 def spawn() -> subprocess.Popen[bytes]:

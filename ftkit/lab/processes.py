@@ -46,14 +46,15 @@ def ranks_of(pid: int) -> list[int]:
     name, parent = variables_of(pid).get("FTKIT_REPLICA_ID"), parent_of(pid)
     if not name or not parent or parent == 1:
         return [pid]
-    running = (p for p in children_of(parent) if is_trainer(p, name) and not _is_standby(p))
+    running = (p for p in children_of(parent) if is_trainer(p, name) and not _is_helper(p))
     ranks = {p: int(variables_of(p).get("RANK", "0")) for p in running}
     return sorted({pid, *ranks}, key=lambda p: ranks.get(p, 0))
 
 
-def _is_standby(pid: int) -> bool:
-    """Return whether a process is an idle standby, which waits to replace a failed rank."""
-    return "standby_rank" in " ".join(_texts(pid, "cmdline")) and Path(f"/proc/{pid}/fd/0").is_fifo()
+def _is_helper(pid: int) -> bool:
+    """Return whether a launcher's child is an idle standby, or the keeper of a rank that has died."""
+    words = " ".join(_texts(pid, "cmdline"))
+    return "ftkit.keeper" in words or ("standby_rank" in words and Path(f"/proc/{pid}/fd/0").is_socket())
 
 
 def variables_of(pid: int) -> dict[str, str]:

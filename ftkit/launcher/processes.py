@@ -6,12 +6,14 @@ Each rank is started in its own POSIX session. Ctrl-C in the terminal therefore 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
+from typing import IO
 
 from ftkit.config import KEEPER_AHEAD
 from ftkit.launcher.spool import descriptor_for_ranks
@@ -25,6 +27,38 @@ A wrapper such as `timeout` may send two signals for a single request to stop.
 """
 NOT_STARTED = 127
 """The exit code for a rank that could not be started, following the shell's convention."""
+
+
+class Adopted:
+    """A child that another child has forked and left to this process. It offers a part of `Popen`."""
+
+    def __init__(self, stdout: IO[str], stderr: IO[str] | None) -> None:
+        self.pid = 0
+        """The process id, or 0 until the child has told it."""
+        self.stdout: IO[str] | None = stdout
+        self.stderr = stderr
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        """Return the exit status if the child has exited."""
+        try:
+            if self.pid and self.returncode is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
+                self.returncode = os.waitstatus_to_exitcode(ended[1])
+        except ChildProcessError:  # `exited` has reaped it, which it never does with a rank.
+            self.returncode = 0
+        return self.returncode
+
+    def wait(self, timeout: float = math.inf) -> int:
+        """Wait for the child's exit status, and raise `TimeoutExpired` after `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        while (status := self.poll()) is None:
+            if time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(str(self.pid), timeout)
+            time.sleep(0.001)
+        return status
+
+
+Child = subprocess.Popen[str] | Adopted
 
 
 def with_early_keeper(env: Mapping[str, str]) -> Mapping[str, str]:
@@ -58,7 +92,7 @@ def start_rank(
     )
 
 
-def kill(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
+def kill(process: Child | subprocess.Popen[bytes]) -> None:
     """Send SIGKILL to the rank and to the other processes in its POSIX process group.
 
     The id of the process group is the rank's process id. Once all its processes are reaped, the system
@@ -68,7 +102,7 @@ def kill(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def discard(*processes: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
+def discard(*processes: Child | subprocess.Popen[bytes]) -> None:
     """Kill and reap processes. One that hangs in a GPU's driver survives SIGKILL, so the wait is short."""
     for process in processes:
         kill(process)

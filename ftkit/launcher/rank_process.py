@@ -9,17 +9,16 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import subprocess
 
 from ftkit.keeper.processes import handles_signal, is_suspended, parent_of, process_state
 from ftkit.launcher.outcome import STOP_CODES, shell_code
-from ftkit.launcher.processes import kill
+from ftkit.launcher.processes import Child, kill
 
 
 class RankProcess:
     """The processes of one rank in one start."""
 
-    def __init__(self, process: subprocess.Popen[str]) -> None:
+    def __init__(self, process: Child) -> None:
         self.process = process
         self.announced: set[int] = set()
         """The processes that have created a manager."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import threading
 import time
 from collections.abc import Mapping
@@ -10,7 +9,7 @@ from collections.abc import Mapping
 from ftkit.config import as_variables
 from ftkit.launcher.node import NodeMachine, Phase
 from ftkit.launcher.output import Console, forward_output
-from ftkit.launcher.processes import NOT_STARTED, discard, start_rank, with_early_keeper
+from ftkit.launcher.processes import NOT_STARTED, Child, discard, start_rank, with_early_keeper
 from ftkit.launcher.rank_logs import STREAMS
 from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.spec import LaunchSpec, rank_environment
@@ -45,8 +44,8 @@ class Ranks:
     def spawn(self, now: float) -> list[str]:
         """Start all ranks, in their standbys if possible, and return the messages for the user."""
         environments = self._environments()
+        messages = self._standbys.check()
         released = self._standbys.release(environments)
-        messages = []
         has_logs = self._spec.logs is not None
         for local_rank, rank in enumerate(self.machine.ranks):
             env = with_early_keeper(environments[local_rank])
@@ -88,7 +87,7 @@ class Ranks:
             for local_rank in range(len(machine.kept_ranks))
         ]
 
-    def _forward(self, rank: int, process: subprocess.Popen[str], env: Mapping[str, str]) -> None:
+    def _forward(self, rank: int, process: Child, env: Mapping[str, str]) -> None:
         spec = self._spec
         label = self.machine.name if spec.num_ranks * spec.nodes == 1 else f"{self.machine.name}/{rank}"
         log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"

@@ -1,19 +1,25 @@
 """Keep a spare process for each rank, so that a restart does not have to import torch again.
 
-The spare process is called a standby. It runs `standby_rank.py`, which imports torch and then waits. The
-launcher starts the standbys only when the replica group is already training. Their imports therefore do not
-slow down the group's own start.
+The spare process is called a standby. It runs `standby_rank.py`, which imports torch and then waits. Each
+start of a rank goes through a standby, which first forks its successor, so the modules are imported once.
+
+If a fork is not safe (`forking.py`), the launcher starts new standbys when the replica group trains again.
+Their imports therefore do not slow down the group's own start.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
-import subprocess
+import select
+import socket
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from ftkit.launcher.processes import discard, start_rank
+from ftkit.config import KEEPER_AHEAD
+from ftkit.launcher.processes import Adopted, Child, discard, start_rank, with_early_keeper
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
@@ -22,6 +28,13 @@ _CHANGING = (
     *("FTKIT_REPLICA_ID", "FTKIT_RUN_ID"),
 )
 """The variables that may differ from one start of a group to the next."""
+_SET_CHILD_SUBREAPER = 36
+_ANSWER_BYTES = 4096
+
+
+class _Standby(NamedTuple):
+    process: Child
+    orders: socket.socket
 
 
 class Standbys:
@@ -29,8 +42,8 @@ class Standbys:
 
     def __init__(self, spec: LaunchSpec) -> None:
         self._spec = spec
-        self._waiting: dict[int, subprocess.Popen[str]] = {}
-        """Maps each rank to the standby process that waits to replace it."""
+        self._waiting: dict[int, _Standby] = {}
+        """Maps each rank to the standby that waits to replace it, or that is about to be forked."""
         self._num_ranks = 0
         """The number of ranks that the replica group had when its standbys were started.
 
@@ -38,6 +51,10 @@ class Standbys:
         """
         self._node: str | None = None
         """The node rank with which the standbys have imported the user's modules, if that matters."""
+        self._imported_with: dict[str, str] | None = None
+        """The lasting variables of the standbys, or None if they lack the user's modules."""
+        self._objection = ""
+        """Why the standbys cannot be forked, once the user has been told."""
 
     @property
     def are_due(self) -> bool:
@@ -54,57 +71,113 @@ class Standbys:
         A spare host does not know its ranks yet, so its standbys `fit_any_node`. They leave out the user's
         modules, because some read `RANK` when they are imported.
         """
-        python, *script = self._spec.argv
-        argv = [python, "-c", _CODE, "" if fit_any_node else ",".join(self._spec.standby or ()), *script]
         self._node = None if fit_any_node else environments[0].get("GROUP_RANK")
+        self._imported_with = None if fit_any_node and self._spec.standby else _lasting(environments[0])
         self._num_ranks = len(environments)
         try:
             self._directory = os.stat(".")
             for rank, env in enumerate(environments):
-                self._waiting[rank] = start_rank(
-                    argv, env, stdin=subprocess.PIPE, merged=self._spec.logs is None
-                )
+                self._waiting[rank] = self._create(env, () if fit_any_node else self._spec.standby or ())
         except OSError as error:
             return [f"could not start a standby: {error}"]
         return []
 
+    def _create(self, env: Mapping[str, str], modules: Sequence[str]) -> _Standby:
+        python, *script = self._spec.argv
+        if script[0] != "-m":
+            os.stat(script[0])  # See `start_rank`.
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            argv = [python, "-c", _CODE, ",".join(modules), *script]
+            return _Standby(
+                start_rank(argv, env, stdin=theirs.fileno(), merged=self._spec.logs is None), ours
+            )
+
     def check(self) -> list[str]:
-        """Forget the standbys that have exited, and return a message about each."""
+        """Take in the forked standbys, forget those that have exited, and return messages for the user."""
+        for process, orders in self._waiting.values():
+            if not process.pid and select.select([orders], [], [], 0)[0]:
+                answer = orders.recv(_ANSWER_BYTES).decode(errors="replace")
+                if not answer.isdecimal():  # New standbys are then due.
+                    self.stop()
+                    is_news, self._objection = answer not in ("", self._objection), answer or self._objection
+                    return [f"each standby imports its modules anew, because {answer}"] * is_news
+                process.pid = int(answer)
         messages = []
-        for rank in [rank for rank, process in self._waiting.items() if process.poll() is not None]:
-            with self._waiting.pop(rank) as process:
-                errors = process.stderr or process.stdout
-                assert errors is not None, "it writes to a pipe"
-                os.set_blocking(errors.fileno(), False)  # A child of the standby may hold the pipe.
-                lines = ["no output"]
-                with contextlib.suppress(OSError):
-                    lines += os.read(errors.fileno(), 1 << 16).decode(errors="replace").splitlines()
+        for rank in [rank for rank, one in self._waiting.items() if one.process.poll() is not None]:
+            standby = self._waiting.pop(rank)
+            errors = standby.process.stderr or standby.process.stdout
+            assert errors is not None, "it writes to a pipe"
+            os.set_blocking(errors.fileno(), False)  # A child of the standby may hold the pipe.
+            lines = ["no output"]
+            with contextlib.suppress(OSError):
+                lines += os.read(errors.fileno(), 1 << 16).decode(errors="replace").splitlines()
+            _close(standby)
             messages.append(f"the standby of rank {rank} has exited, so a restart will be slow: {lines[-1]}")
         return messages
 
-    def release(self, environments: Sequence[Mapping[str, str]]) -> dict[int, subprocess.Popen[str]]:
+    def release(self, environments: Sequence[Mapping[str, str]]) -> dict[int, Child]:
         """Tell the standbys to run the training script, and return their processes by rank.
 
-        A rank without a usable standby is missing from the result. The caller must start a new process for
-        such a rank.
+        If no standbys fit, new ones are started for it. The caller must start a process for each rank that is
+        missing from the result.
         """
+        if self._spec.standby is None:
+            return {}
+        if not self._fit(environments):
+            self.stop()
+            self.start([with_early_keeper(env) for env in environments])
+        forks = len(self._waiting) == len(environments) and self._imported_with == _lasting(environments[0])
+        ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # The successors become our children.
         released = {}
-        # If the group has lost a rank, the standbys have imported torch with the wrong GPUs visible.
-        fit = len(environments) == self._num_ranks and self._node in (None, environments[0].get("GROUP_RANK"))
-        for rank in list(self._waiting) if fit else ():
-            pipe = self._waiting[rank].stdin
-            assert pipe is not None, "it reads from a pipe"
-            with contextlib.suppress(OSError):
-                here = os.stat(".")
-                if not (here.st_nlink and os.path.samestat(here, self._directory)):  # It has been replaced.
-                    continue
-                with pipe:
-                    pipe.write(json.dumps({k: v for k, v in environments[rank].items() if k in _CHANGING}))
-                released[rank] = self._waiting.pop(rank)
-        self.stop()
+        for rank, standby in [*self._waiting.items()]:
+            order = json.dumps({k: v for k, v in environments[rank].items() if k in _CHANGING}).encode()
+            with contextlib.suppress(OSError), contextlib.ExitStack() as sent:
+                successor, streams = self._successor(sent)
+                socket.send_fds(standby.orders, [order], streams if forks else [])
+                standby.orders.close()
+                released[rank], self._waiting[rank] = standby.process, successor
+        if not forks or len(released) < len(environments):
+            self.stop()
         return released
 
+    def _fit(self, environments: Sequence[Mapping[str, str]]) -> bool:
+        """Return whether there are standbys, and they have imported what these ranks would import."""
+        is_ready = self._waiting and all(one.process.pid for one in self._waiting.values())
+        # If the group has lost a rank, the standbys have imported torch with the wrong GPUs visible.
+        is_same = len(environments) == self._num_ranks and self._node in (
+            None,
+            environments[0].get("GROUP_RANK"),
+        )
+        with contextlib.suppress(OSError):
+            here = os.stat(".")  # A deployment may have replaced the folder.
+            return bool(is_ready and is_same and here.st_nlink and os.path.samestat(here, self._directory))
+        return False
+
+    def _successor(self, sent: contextlib.ExitStack) -> tuple[_Standby, list[int]]:
+        """Return a standby that is yet to be forked, and its standard streams, which `sent` closes."""
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        sent.enter_context(theirs)
+        pipes = [os.pipe() for _ in range(1 if self._spec.logs is None else 2)]
+        for _, written in pipes:
+            sent.callback(os.close, written)
+        output, *errors = (open(read, encoding="utf-8", errors="replace") for read, _ in pipes)  # noqa: SIM115
+        streams = [theirs.fileno(), pipes[0][1], pipes[-1][1]]
+        return _Standby(Adopted(output, errors[0] if errors else None), ours), streams
+
     def stop(self) -> None:
-        """Kill the standbys."""
-        discard(*(process for process in self._waiting.values() if process.poll() is None))
+        """Kill the standbys. One that is yet to be forked exits when it finds its socket closed."""
+        discard(*(one for one, _ in self._waiting.values() if one.pid and one.poll() is None))
+        for standby in self._waiting.values():
+            _close(standby)
         self._waiting, self._num_ranks = {}, 0
+
+
+def _lasting(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in env.items() if name not in (*_CHANGING, KEEPER_AHEAD)}
+
+
+def _close(standby: _Standby) -> None:
+    for end in (standby.orders, standby.process.stdout, standby.process.stderr):
+        if end is not None:
+            end.close()

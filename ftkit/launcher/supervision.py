@@ -227,7 +227,7 @@ class Launcher:
         traceback = group.traceback(rank)
         self._read_status()
         one = group.running.pop(rank)
-        status = one.process.returncode
+        status = one.process.wait()
         if one.is_wrapper:
             status = attempt.unwrap(rank, status, one.raised, self._status.view(name))
         if status and not attempt.outcome.status:

@@ -9,14 +9,17 @@ import signal
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.lab.processes import keepers_of
+from ftkit.keeper.processes import parent_of
+from ftkit.lab.processes import children_of, keepers_of
+from ftkit.launcher.guardian import contains
 from tests.cli.conftest import alive, eventually
 
 SLOW = "import os, pathlib\npathlib.Path(f'imported-{os.getpid()}').touch()\n"
 TRAIN = """\
-import os, sys, time
+import os, random, sys, time
 print("start", os.getpid(), "slow" in sys.modules, __name__, sys.argv[1:], repr(sys.stdin.read()))
-import torch, ftkit
+import numpy, torch, ftkit
+print("draws", random.random(), numpy.random.rand(), torch.rand(1, dtype=torch.float64).item())
 if "WORLD_SIZE" in os.environ:
     torch.distributed.init_process_group("gloo")
 model = torch.nn.Linear(2, 2)
@@ -36,7 +39,15 @@ def pids(run, word):
     return [int(pid) for pid in re.findall(rf"\] {word} (\d+)", "\n".join(run.out))]
 
 
-def standbys(folder):
+def waiting(run, ranks):
+    """Return the standbys of the running ranks, once the first one has started its keeper."""
+    running = pids(run, "trains")[-ranks:]
+    others = [pid for pid in children_of(parent_of(running[0])) if pid not in running] if running else []
+    found = [pid for pid in others if contains(pid, "cmdline", "standby_rank")]
+    return found if len(found) == ranks and any(map(keepers_of, found)) else []
+
+
+def importers(folder):
     return {int(path.name.removeprefix("imported-")) for path in folder.glob("imported-*")}
 
 
@@ -45,29 +56,60 @@ def standbys(folder):
     ("ranks", "program"), [(1, ["train.py"]), pytest.param(2, ["-m", "train"], marks=pytest.mark.extended)]
 )
 @pytest.mark.usefixtures("fork_server")
-def test_a_killed_rank_returns_in_its_standby(start, tmp_path, ranks, program):
+def test_each_restart_finds_a_standby_with_new_seeds_although_only_the_first_one_imports(
+    start, tmp_path, ranks, program
+):
     (tmp_path / "slow.py").write_text(SLOW)
     (tmp_path / "train.py").write_text(TRAIN)
     flags = ("--groups", 1, "--nproc-per-group", ranks, "--standby", "slow")
     run = start("launch", *flags, "--", *program, "--lr", 1)
-    eventually(lambda: len(standbys(tmp_path)) == ranks, "the standbys", PATIENCE_S)
-    waiting, first = standbys(tmp_path), pids(run, "start")
-    assert len(first) == ranks  # The standbys have not run the script.
-
-    def keepers():
-        return [keeper for pid in waiting for keeper in keepers_of(pid)]
-
-    eventually(keepers, "the standby of rank 0 to start a keeper", PATIENCE_S)
-    (keeper,) = keepers()
-    os.kill(first[0], signal.SIGKILL)
-    eventually(lambda: waiting <= set(pids(run, "trains")), "the standbys to train", PATIENCE_S)
-    assert keepers() == [keeper]
-    for pid in waiting:
+    for number in (1, 2):
+        eventually(lambda n=number: len(pids(run, "trains")) == n * ranks, "the ranks to train", PATIENCE_S)
+        eventually(lambda: waiting(run, ranks), "the standbys", PATIENCE_S)
+        standbys = waiting(run, ranks)
+        keepers = [keeper for pid in standbys for keeper in keepers_of(pid)]
+        os.kill(pids(run, "trains")[-1], signal.SIGKILL)
+        eventually(lambda s=standbys: set(s) <= set(pids(run, "trains")), "the restart", PATIENCE_S)
+        assert [keeper for pid in standbys for keeper in keepers_of(pid)] == keepers
+    for pid in pids(run, "trains"):
         assert f"start {pid} True __main__ ['--lr', '1'] ''" in run.text
+    assert importers(tmp_path) == set(pids(run, "trains")[:ranks])
+    draws = [number for line in re.findall(r"draws (.*)", run.text) for number in line.split()]
+    assert len(set(draws)) == len(draws) == 9 * ranks
+    eventually(lambda: waiting(run, ranks), "the standbys", PATIENCE_S)
+    standbys = waiting(run, ranks)
     run.signal(signal.SIGTERM)
     assert run.wait(PATIENCE_S) == 0
     assert "left behind" not in run.text
-    assert not any(map(alive, standbys(tmp_path)))
+    assert not any(map(alive, standbys))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "why"),
+    [
+        (
+            "import threading, time\nthreading.Thread(target=time.sleep, args=[999], daemon=True).start()",
+            "threads",
+        ),
+        pytest.param("data = open(__file__)", "slow.py", marks=pytest.mark.extended),
+        pytest.param(
+            "import numpy\nrng = numpy.random.default_rng()", "slow has created", marks=pytest.mark.extended
+        ),
+        pytest.param("import random\nrandom.seed(0)", "has seeded", marks=pytest.mark.extended),
+        pytest.param("import torch\ntorch.manual_seed(0)", "has seeded", marks=pytest.mark.extended),
+    ],
+)
+@pytest.mark.usefixtures("fork_server")
+def test_a_standby_is_not_forked_if_an_import_has_left_what_must_not_be_shared(start, tmp_path, code, why):
+    (tmp_path / "slow.py").write_text(SLOW + code)
+    (tmp_path / "train.py").write_text(TRAIN)
+    run = start("launch", "--groups", 1, "--standby", "slow", "--", "train.py")
+    eventually(lambda: waiting(run, 1), "a new standby", PATIENCE_S)
+    os.kill(pids(run, "trains")[0], signal.SIGKILL)
+    eventually(lambda: len(pids(run, "trains")) == 2, "the restart", PATIENCE_S)
+    assert importers(tmp_path) >= set(pids(run, "trains"))
+    assert len(re.findall(f"imports its modules anew, because .*{why}", run.text)) == 1
 
 
 @pytest.mark.slow
@@ -106,7 +148,7 @@ def test_a_standby_never_runs_a_module_that_has_changed_since_its_import(start, 
     (tmp_path / "recipe.py").write_text("RATE = 1")
     (tmp_path / "train.py").write_text("import recipe; print('rate', recipe.RATE)\n" + TRAIN)
     run = start("launch", "--groups", 1, "--standby", "slow", "--", "train.py")
-    eventually(lambda: any(map(keepers_of, standbys(tmp_path))), "the standby's imports", PATIENCE_S)
+    eventually(lambda: waiting(run, 1), "the standby's imports", PATIENCE_S)
     (tmp_path / "recipe.py").write_text("RATE = 200")
     os.kill(pids(run, "start")[0], signal.SIGKILL)
     run.says("rate 200", PATIENCE_S)
