@@ -157,8 +157,8 @@ def test_a_killed_or_drained_replica_returns_while_its_neighbour_trains(node, st
     eventually(lambda: pids("trainer-0") and pids("trainer-1") and standbys(), "both replicas train", 90)
     os.kill(pids("trainer-1")[0], signal.SIGKILL)
     eventually(lambda: len(pids("trainer-1")) == 2, "the killed replica trains again", 60)
-    for pid, was_standby in zip(pids("trainer-1"), (False, True), strict=True):
-        assert f"[trainer-1] start {pid} {was_standby}" in run.out
+    for pid in pids("trainer-1"):  # Both have run in standbys.
+        assert f"[trainer-1] start {pid} True" in run.out
     assert start("drain", "trainer-1", "--etcd", etcd_url, "--job", job).wait() == 0
     eventually(lambda: len(pids("trainer-1")) == 3, "the drained replica trains again", 60)
     (tmp_path / "next").write_text(str(int((tmp_path / "step").read_text()) + 50))

@@ -62,7 +62,7 @@ class Departure:
     ) -> None:
         self._settings, self._rank, self._tell_keeper = settings, rank, tell_keeper
         self._mailbox, self._connections, self._features = mailbox, connections, features
-        self._progress, self._log = progress, log
+        self._progress, self.record = progress, log.record
         self._handover_ends_at = math.inf
         self.finished = False
         """Whether training has reached its end."""
@@ -187,7 +187,7 @@ class Departure:
         if self._features.any_has(SaveStatus.LACKS_RESULT):
             finished = reached_end = False
         self._progress.mark(StepPhase.LEAVING)
-        self._log.record("left")
+        self.record("left")
         self._features.call(Feature.before_goodbye)
         version, since = self._rank.held, self._rank.trains_since or 0
         self._tell_keeper(
