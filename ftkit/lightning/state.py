@@ -185,7 +185,7 @@ class SharedState:
     def run_head(self, run: Callable[[], None]) -> None:
         """Call Lightning's method that begins an epoch. It runs no hooks if `enter_epoch` has run them."""
         if self._received is None:
-            loops_of(self._strategy.manager).begin_head(is_repeated=False)
+            loops_of(self._strategy.manager).begin_head(self._trainer.current_epoch, is_repeated=False)
         run()
 
     def set_up_data(self, setup_data: Callable[[], None]) -> None:
@@ -243,7 +243,7 @@ class SharedState:
 
     def _carry_out(self, actions: list[Do]) -> None:
         if Do.REPEAT_HEAD in actions:
-            loops_of(self._strategy.manager).begin_head(is_repeated=True)
+            loops_of(self._strategy.manager).begin_head(self._trainer.current_epoch, is_repeated=True)
             self.attributes.load(self._received["attributes"], layers=False)
             before = self._received.get("before_hooks", {})
             with self._before_hooks.rewound(before, "loaders"):

@@ -205,7 +205,7 @@ class Loops(Feature):
 
     # -- the loops -------------------------------------------------------------------------------------
 
-    def begin_head(self, epoch: int = 0, *, is_repeated: bool) -> None:
+    def begin_head(self, epoch: int, *, is_repeated: bool) -> None:
         """Give the head of an epoch its random numbers. A Trainer's adapter calls this itself."""
         self._streams.begin_head(is_repeated=is_repeated)
         if self._step.passes.planned.is_on:
