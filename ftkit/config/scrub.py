@@ -24,6 +24,11 @@ _SHAPES = (
 _ASSIGNED = rf"(?i)({_NAME}['\"]?\s*[=:]\s*)(?:'[^']*'|\"[^\"]*\"|[^\s,;]+)"
 
 
+def names_secret(name: str) -> bool:
+    """Return whether the name of a variable or a flag suggests that its value is a secret."""
+    return re.search(rf"(?i){_NAME}(?![a-z])", name) is not None
+
+
 def scrub(text: str, secrets: Iterable[str | None] = ()) -> str:
     """Return `text` with asterisks in place of its secrets, cut to a bounded length.
 
@@ -32,7 +37,7 @@ def scrub(text: str, secrets: Iterable[str | None] = ()) -> str:
     """
     flags = [*pairwise(sys.argv), *(word.partition("=")[::2] for word in sys.argv)]
     named = [*child_environment().items(), *(flag for flag in flags if flag[0].startswith("-"))]
-    known = [value.strip() for name, value in named if re.search(rf"(?i){_NAME}(?![a-z])", name)]
+    known = [value.strip() for name, value in named if names_secret(name)]
     for secret in sorted(filter(None, (*secrets, *known)), key=len, reverse=True):
         text = text.replace(secret, "***") if len(secret) >= _SHORTEST_SECRET else text
     text = text[: 4 * _LONGEST]  # Some of the patterns take quadratic time.

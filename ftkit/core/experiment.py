@@ -1,20 +1,32 @@
-"""Decide whether a replica runs the same experiment as the job that it has found in etcd.
+"""Decide whether two starts train the same experiment.
 
-Two unrelated commands meet in a shared etcd if both keep the default job name. The replicas of one job may
-have different arguments and run ids too, so a difference alone proves nothing. A replica is refused only if
-its user has not named a job or a replica. Otherwise it gets a warning.
+A process that starts asks whether the live job, the finished job and the checkpoints are its own. `compare`
+answers all three questions, and each `judge_` function only chooses the identities for one of them.
+
+The replicas of one job may have different arguments, and two experiments may have the same. The answer
+therefore depends both on what differs and on what ties the two starts together. `RULE` is that table.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import enum
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
+
+DIRECTORY = "checkpoint_dir"
+"""The name of the fact that holds that setting."""
+IN_EARLIER_TRAINING = "to finish the previous training run"
+"""The end of the reason for which a replica waits before its script's next training."""
+_MOST_NAMED = 5
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What one start of a replica has been asked to train."""
+    """The identity of one start of a replica. It is stored in etcd and in checkpoints."""
 
     replica_id: str
     run_id: str = ""
@@ -24,9 +36,18 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The start time of the launcher. All replicas of one launcher belong together."""
     is_named: bool = False
     """Whether the user has named the job or this replica, or has said that it has peers."""
+    has_named_job: bool = False
+    has_named_replica: bool = False
+    is_standalone: bool = False
+    is_placed: bool = False
+    """Whether a scheduler has given this start its name, which no other start of its run should have."""
     training: int = 0
+    trial: str = ""
+    """A hash of the parameters that a search has chosen for this training."""
     command: str = ""
-    """A hash of the script's name, its arguments and the checkpoint directory, which may contain secrets."""
+    """A hash of the script's name, its arguments and the checkpoint directory. ftkit 0.7 has no `facts`."""
+    facts: dict[str, str] = {}
+    """A hash of each argument, of each variable that the script names, and of similar facts, by name."""
     files: dict[str, str] = {}
     """A hash of the script and of each configuration file among its arguments, by the file's name."""
     options: dict[str, str] = {}
@@ -35,80 +56,200 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An id that a replica draws if it finds no peer, and that the replicas that join it take over."""
 
 
-class Objection(NamedTuple):
-    """Why a replica may not belong to the job. Unless `is_refusal` is set, the replica joins anyway."""
+class Relation(enum.IntEnum):
+    """Whether two starts train the same experiment, from the best answer to the worst."""
 
-    why: str
-    is_refusal: bool
+    SAME = 0
+    UNKNOWN = 1
+    OTHER = 2
 
 
-def objection_to_joining(
-    ours: Experiment, peers: Sequence[Experiment], before: Experiment | None
-) -> Objection | None:
-    """Compare a replica with some of the live ones. `before` is the previous start under its name.
+class Tie(enum.Enum):
+    """What ties two starts together, or keeps them apart. The first that applies counts."""
 
-    One matching peer is enough, because a rolling change may be under way.
+    ALONE = "they are different trials, or separate commands of which one has --standalone"
+    DECLARED = "they have the same launcher or FTKIT_RUN_ID"
+    RIVALS = "they belong to different runs"
+    NAME = "the job or the replica has a name"
+    RUN = "they have the same scheduler's id"
+    NONE = "neither the job nor the run has a name"
+
+
+RULE = {
+    # The columns: nothing differs; an argument, a variable or a file differs; a hyperparameter differs.
+    Tie.ALONE: (Relation.OTHER, Relation.OTHER, Relation.OTHER),
+    Tie.DECLARED: (Relation.SAME, Relation.SAME, Relation.UNKNOWN),
+    Tie.RIVALS: (Relation.UNKNOWN, Relation.OTHER, Relation.OTHER),
+    Tie.NAME: (Relation.SAME, Relation.UNKNOWN, Relation.UNKNOWN),
+    Tie.RUN: (Relation.SAME, Relation.UNKNOWN, Relation.OTHER),
+    Tie.NONE: (Relation.UNKNOWN, Relation.UNKNOWN, Relation.OTHER),
+}
+
+
+class Verdict(NamedTuple):
+    """An answer with its evidence."""
+
+    relation: Relation
+    why: str = ""
+    """What differs. It may be set even if the two count as the same."""
+    tie: Tie = Tie.NONE
+    theirs: Experiment | None = None
+
+
+def short_hash(value: object) -> str:
+    """Return a hash of a value's `repr`, which may contain secrets."""
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
+
+
+def compare(ours: Experiment, theirs: Experiment | None) -> Verdict:
+    """Return whether `ours` is the same experiment as `theirs`, which is None if it was not recorded."""
+    if theirs is None:
+        return Verdict(Relation.UNKNOWN, "an earlier release of ftkit has not recorded the experiment")
+    tie, options, facts = _tie(ours, theirs), other_options(ours, theirs), _other_facts(ours, theirs)
+    reasons = options[:1]
+    if facts:
+        more = f" and {len(facts) - _MOST_NAMED} more" if facts[_MOST_NAMED:] else ""
+        reasons += [f"it differs from {_start_of(ours, theirs)} in {', '.join(facts[:_MOST_NAMED])}{more}"]
+    if tie is Tie.RIVALS:
+        reasons += [
+            f"it belongs to the run {ours.run_id}, and {theirs.replica_id} to the run {theirs.run_id}"
+        ]
+    elif tie is Tie.ALONE:
+        reasons += [
+            "it is another trial" if _is_other_trial(ours, theirs) else "one of them has --standalone"
+        ]
+    relation = RULE[tie][2 if options else bool(facts)]
+    return Verdict(
+        relation, "; ".join(reasons) or ("" if relation is Relation.SAME else tie.value), tie, theirs
+    )
+
+
+def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment | None) -> Verdict:
+    """Compare a start with some live members. `before` is the previous start under its name.
+
+    The closest member counts, because a rolling update may be under way.
     """
-    found = [_objection(ours, peer, before) for peer in peers]
-    return None if None in found else min(filter(None, found), key=lambda one: one.is_refusal, default=None)
+    if not peers:
+        return Verdict(Relation.SAME)
+    if before is None or before.series not in [peer.series for peer in peers]:
+        return _closest(ours, peers)
+    ours = replace(ours, is_named=True)  # The job knows this name.
+    verdict = _closest(ours, peers)
+    if verdict.relation is Relation.OTHER and ours.run_id and ours.run_id == before.run_id:
+        return verdict._replace(relation=Relation.UNKNOWN)  # The job has admitted this run before.
+    return verdict
 
 
-def _objection(ours: Experiment, peer: Experiment, before: Experiment | None) -> Objection | None:
-    is_restart = before is not None and before.series == peer.series
-    are_other_runs = bool(ours.run_id and peer.run_id) and ours.run_id != peer.run_id
-    is_meant = ours.is_named or is_restart or _share_run(ours, peer)
-    if why := _other_option(ours, peer):
-        return Objection(why, is_refusal=not is_meant)
-    if is_restart:
-        return None
-    runs = f"it belongs to the run {ours.run_id}, and {peer.replica_id} to the run {peer.run_id}"
-    if why := _other_command(ours, peer):
-        return Objection(f"{why}; {runs}" if are_other_runs else why, are_other_runs and not is_meant)
-    return Objection(runs, is_refusal=False) if are_other_runs and not is_meant else None
+def judge_finished(
+    ours: Experiment, last: Experiment, before: Experiment | None, *, has_ended: bool
+) -> Verdict:
+    """Compare a start with the run that it has found finished.
 
-
-def objection_to_exiting(
-    ours: Experiment, last: Experiment | None, before: Experiment | None, *, was_at_end: bool
-) -> str:
-    """Return why a replica that finds its run finished is no late replica of that run, or "".
-
-    `last` belongs to the replica that has recorded the end, and `before` to the start under this replica's
-    name that preceded the end. `was_at_end` says whether that start was in the last quorum.
+    `last` has recorded the end, and `before` is the start under our name that preceded it. `has_ended` says
+    whether that start has reached the end too. It is then owed no restart, so only its launcher or the
+    job's name can tie a further start to that run.
     """
-    if before is not None and last is not None and before.series == last.series:
-        if not was_at_end or (ours.launch and ours.launch == before.launch):
-            return ""
-        why = _other_option(ours, before) or _other_command(ours, before)
-    elif last is not None:
-        why = _other_option(ours, last) or ("" if ours.is_named else _other_command(ours, last))
-    else:  # An earlier release has finished the job.
-        why = ""
-    is_anonymous = not (ours.is_named or ours.run_id or (last is not None and _share_run(ours, last)))
-    return why or ("neither the job nor the run has a name" if is_anonymous else "")
+    if before is None or before.series != last.series:
+        # A host's name may be new in each start, so a run id vouches only for a replica with a fixed name.
+        return compare(ours if ours.has_named_replica else _undeclared(ours), _undeclared(last))
+    has_same_run = bool(ours.run_id) and ours.run_id == before.run_id
+    if _has_same_launcher(ours, before) or (has_same_run and not has_ended):
+        return compare(ours, before)._replace(relation=Relation.SAME)  # The run has asked for this restart.
+    if has_ended:
+        return compare(replace(_undeclared(ours), is_named=ours.has_named_job), _undeclared(before))
+    return _closest(replace(ours, is_named=True), [before, last])
 
 
-def _share_run(ours: Experiment, theirs: Experiment) -> bool:
-    has_same_launcher = bool(ours.launch) and ours.launch == theirs.launch
-    return has_same_launcher or (ours.has_given_run and ours.run_id == theirs.run_id)
+def judge_checkpoint(ours: Experiment, stored: Experiment | None) -> Verdict:
+    """Compare a start with the one that has written a checkpoint into its directory."""
+    return compare(for_checkpoint(ours), stored)
 
 
-def _other_option(ours: Experiment, theirs: Experiment) -> str:
-    for name, value in ours.options.items() if ours.training == theirs.training else ():
-        if theirs.options.get(name, value) != value:
-            return f"{name} is {value} here, and {theirs.options[name]} in {_start_of(ours, theirs)}"
-    return ""
+def for_checkpoint(own: Experiment) -> Experiment:
+    """Return the identity that a checkpoint stores. It outlives the run, and the directory is its name."""
+    facts = {name: value for name, value in own.facts.items() if name != DIRECTORY}
+    return Experiment(
+        replica_id="",
+        launch=f"{own.launch}/{own.training}" if own.launch else "",
+        is_named=True,
+        trial=own.trial,
+        facts=facts | {"the number of earlier trainings in its process": str(own.training)},
+        files=own.files,
+        options=own.options,
+    )
 
 
-def _other_command(ours: Experiment, theirs: Experiment) -> str:
-    if _share_run(ours, theirs):
-        return ""
-    if ours.command != theirs.command:
-        return f"its script, arguments or checkpoint_dir differ from those of {_start_of(ours, theirs)}"
-    for name, digest in ours.files.items():
-        if theirs.files.get(name, digest) != digest:  # A file that only one has may be the script's output.
-            return f"its file {name} differs from that of {_start_of(ours, theirs)}"
-    return ""
+def waits_for_name(ours: Experiment, holder: Experiment | None, peers: Sequence[Experiment]) -> bool:
+    """Return whether a start should wait for the live process that has its name, instead of giving up.
+
+    A scheduler replaces a task whose node it cannot reach, although that task may still be training.
+    """
+    runs = {one.run_id.partition(".")[0] for one in (holder, *peers) if one is not None and one.run_id}
+    return ours.is_placed and ours.run_id.partition(".")[0] in runs  # A requeue count may follow the dot.
+
+
+def other_options(ours: Experiment, theirs: Experiment) -> list[str]:
+    """Describe each hyperparameter that differs."""
+    return [
+        f"{name} is {value} here, and {theirs.options[name]} in {_start_of(ours, theirs)}"
+        for name, value in ours.options.items()
+        if ours.training == theirs.training and theirs.options.get(name, value) != value
+    ]
+
+
+def _closest(ours: Experiment, others: Sequence[Experiment]) -> Verdict:
+    return min((compare(ours, other) for other in others), key=lambda verdict: verdict.relation)
+
+
+def _undeclared(one: Experiment) -> Experiment:
+    return replace(one, has_given_run=False)
+
+
+def _tie(ours: Experiment, theirs: Experiment) -> Tie:
+    has_same_run = bool(ours.run_id) and ours.run_id == theirs.run_id
+    if _is_other_trial(ours, theirs):
+        return Tie.ALONE
+    if _has_same_launcher(ours, theirs) or (has_same_run and (ours.has_given_run or theirs.has_given_run)):
+        return Tie.DECLARED
+    if (ours.is_standalone or theirs.is_standalone) and ours.replica_id != theirs.replica_id:
+        return Tie.ALONE
+    are_other_runs = bool(ours.run_id and theirs.run_id) and not has_same_run
+    if are_other_runs and (not ours.is_named or (_spans_job(ours) and _spans_job(theirs))):
+        return Tie.RIVALS
+    return Tie.NAME if ours.is_named else Tie.RUN if has_same_run else Tie.NONE
+
+
+def _has_same_launcher(ours: Experiment, theirs: Experiment) -> bool:
+    return bool(ours.launch) and ours.launch == theirs.launch
+
+
+def _is_other_trial(ours: Experiment, theirs: Experiment) -> bool:
+    return (
+        bool(ours.trial and theirs.trial) and ours.training == theirs.training and ours.trial != theirs.trial
+    )
+
+
+def _spans_job(one: Experiment) -> bool:
+    """Return whether all replicas share the run id. Each may have its own Slurm job or torchrun's id."""
+    return one.has_given_run or re.fullmatch(r"slurm-\d+", one.run_id) is not None
+
+
+def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
+    if ours.facts and theirs.facts:
+        found = _differing(ours.facts, theirs.facts, ours.facts | theirs.facts)
+    else:
+        is_same = not theirs.command or ours.command == theirs.command
+        found = [] if is_same else ["its script, arguments or checkpoint_dir"]
+    # A file that only one of them has may be the script's output.
+    shared = {name: "" for name in ours.files if name in theirs.files}
+    return found + [f"the file {name}" for name in _differing(ours.files, theirs.files, shared)]
+
+
+def _differing(ours: Mapping[str, str], theirs: Mapping[str, str], names: Mapping[str, str]) -> list[str]:
+    return [name for name in names if ours.get(name) != theirs.get(name)]
 
 
 def _start_of(ours: Experiment, theirs: Experiment) -> str:
+    if not theirs.replica_id:
+        return "the checkpoint's command"
     return "its earlier start" if ours.replica_id == theirs.replica_id else theirs.replica_id

@@ -292,7 +292,7 @@ def report(
         checkpoint=_checkpoint(job, members, wall),
         hosts=describe_hosts(job),
         faults=faults,
-        warnings=tuple(filter(None, (space.warning if space else "", _snapshot_failure(job)))),
+        warnings=tuple(filter(None, (space.warning if space else "", _snapshot_failure(job), *_doubts(job)))),
         alarm=alarm,
         expected_replicas=max(
             policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())
@@ -334,6 +334,10 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
         snapshot_step=snapshot.step,
         snapshot_time=snapshot.time or None,
     )
+
+
+def _doubts(job: Job) -> list[str]:
+    return [stats.doubt for stats in job.stats.values() if stats.doubt][:3]
 
 
 def _snapshot_failure(job: Job) -> str:

@@ -89,6 +89,8 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     checkpoint_error: str = ""
     """Why this replica's last checkpoint has failed. It is empty again after a checkpoint has succeeded."""
     snapshot: NewestSnapshot = NewestSnapshot()
+    doubt: str = ""
+    """The warning that this replica has joined although it may be another experiment."""
     is_leaving: bool = False
     """Whether the group has a preemption notice or is on its way out, so that its name will soon be free."""
 

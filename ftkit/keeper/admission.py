@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ftkit.core.experiment import IN_EARLIER_TRAINING
 from ftkit.core.layout import first_difference
 from ftkit.core.model import JobConfig, Policy, Record
 from ftkit.core.protocol import SCHEMA, name_version
@@ -47,6 +48,8 @@ class Admitted(NamedTuple):
 
     revision: int
     token: str
+    doubt: str = ""
+    """The warning for a group that joins although it may be another experiment."""
 
 
 def own_config(
@@ -163,6 +166,11 @@ class Admission:
         """The keys that the group writes when it first registers as a member."""
         return [self._experiments.write] if self._experiments and self._experiments.write else []
 
+    @property
+    def waits_for_name(self) -> bool:
+        """Whether a live process with this group's name is its predecessor, and not a mistake."""
+        return self._experiments is not None and self._experiments.waits_for_name
+
     def admit(self) -> Admitted | str:
         """Check this group against the job's config in etcd, and write that config if it is missing.
 
@@ -180,11 +188,13 @@ class Admission:
             if self._takeover is not None:
                 self._check_alive()
             elif self._training is not None and (busy := self._in_earlier_training(self._training)):
-                return f"waiting for {busy} to finish the previous training run"
+                return f"waiting for {busy} {IN_EARLIER_TRAINING}"
         admitted = self._agree_on_config()
-        if self._experiments is not None and not self._experiments.compare():
+        if self._experiments is None:
+            return admitted
+        if not self._experiments.compare():
             return "waiting for a lease from etcd"
-        return admitted
+        return admitted._replace(doubt=self._experiments.doubt)
 
     def _agree_on_config(self) -> Admitted:
         while True:

@@ -280,7 +280,8 @@ class EtcdWriter:
         """Wait until the member key of an earlier process with the same replica id expires.
 
         Such a key is left behind, for example, when a machine reboots. A scheduler may also start a
-        replacement while its predecessor uses a preemption notice.
+        replacement while its predecessor uses a preemption notice, or runs on a node that the scheduler has
+        lost.
 
         Raises:
             NameInUse: the other process is alive, because its lease is being renewed, and it is not leaving.
@@ -292,6 +293,8 @@ class EtcdWriter:
         )
         last, deadline, renewals = float("inf"), float("inf"), 0
         patient_until = time.monotonic() + (0.0 if self._admission is None else self._admission.notice_s)
+        if self._admission is not None and self._admission.waits_for_name:
+            patient_until = float("inf")  # The ranks give up after `quorum_timeout`, and are requeued.
         while not self._is_exiting():
             now = self._etcd.get(holder.key)
             if now is None or now.create_revision != holder.create_revision:

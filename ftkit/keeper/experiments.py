@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import uuid
 from contextlib import suppress
 from typing import NamedTuple
@@ -13,7 +14,17 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ftkit.core.experiment import Experiment, objection_to_exiting, objection_to_joining
+from ftkit.core.exits import Kind
+from ftkit.core.experiment import (
+    Experiment,
+    Relation,
+    Tie,
+    Verdict,
+    judge_finished,
+    judge_live,
+    other_options,
+    waits_for_name,
+)
 from ftkit.core.failures import failure_after_training
 from ftkit.core.model import Finished
 from ftkit.core.seen import Seen
@@ -26,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 _COMPARED = 3
 """The number of members with which a replica is compared. Each of them has been compared with others."""
+_APART = "give it its own job name (FTKIT_JOB), and its own checkpoint_dir if it has one"
+_LATE = "%s trains nothing, because its run has finished, although %s. If it is another experiment, %s"
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -37,7 +50,7 @@ class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class _End(NamedTuple):
-    """The end that a replica has found, with the arguments of `objection_to_exiting`."""
+    """The end that a replica has found, with the arguments of `judge_finished`."""
 
     record: Finished
     last: Experiment | None
@@ -56,6 +69,26 @@ def _at_end(kv: KV | None, finished: KV | None) -> Experiment | None:
     return entry.latest if kv.mod_revision < finished.mod_revision else entry.at_end
 
 
+def _how_to_declare(own: Experiment, verdict: Verdict) -> str:
+    """Return the change that ends the doubt about a replica."""
+    assert verdict.theirs is not None, "a member was compared"
+    if other_options(own, verdict.theirs):
+        return "give all replicas the same hyperparameters"
+    if verdict.theirs.run_id:
+        return f"set FTKIT_RUN_ID={shlex.quote(verdict.theirs.run_id)}"
+    return "give all replicas the same FTKIT_RUN_ID"
+
+
+def _how_to_join(verdict: Verdict) -> str:
+    """Return a change that lets a refused replica join, without a restart of the members."""
+    assert verdict.theirs is not None, "a member was compared"
+    if verdict.tie is Tie.ALONE:
+        return "start all replicas without --standalone, and let them run the same trials"
+    if verdict.tie is Tie.RIVALS:
+        return f"set FTKIT_RUN_ID={shlex.quote(verdict.theirs.run_id)}"
+    return "give it a name (FTKIT_REPLICA_ID)"
+
+
 class Experiments:
     """The comparison of one start of a replica group with its job."""
 
@@ -67,14 +100,20 @@ class Experiments:
         self.write: Put | None = None
         """The write of this replica's key, once it is compared. It takes place when the replica registers."""
         self._end: _End | None = None
+        self.doubt = ""
+        """The warning for a replica that joins although it may be another experiment."""
+        self.waits_for_name = False
 
     def compare(self) -> bool:
-        """Warn or raise JobMismatch if the job trains something else. Return False without a lease."""
+        """Raise JobMismatch if the job trains something else. Return False without a lease."""
         if self.write is None and (lease := self._lease.id):
             name = self._own.replica_id
             stored = self._etcd.get(self._keys.trained + name)
+            before = known.latest if (known := _entry(stored)) else None
             peers = self._members() or [self._first(lease)]
-            self._object([peer for peer in peers if peer.replica_id != name], _entry(stored))
+            self._act_on(judge_live(self._own, [peer for peer in peers if peer.replica_id != name], before))
+            others = [peer for peer in peers if peer.series != self._own.series]
+            self.waits_for_name = waits_for_name(self._own, before, others)
             finished = self._etcd.get(self._keys.finished)
             at_end = _at_end(stored, finished)
             if finished is not None and (end := decode("finished", finished.key, finished.value)):
@@ -90,30 +129,34 @@ class Experiments:
             return None
         if failure_after_training(seen, name):  # That error says more.
             return None
-        was_at_end = end.record.by == name or seen.entry(name) is not None
-        if not (why := objection_to_exiting(self._own, end.last, end.before, was_at_end=was_at_end)):
+        gone = seen.departed.get(name)
+        has_failed = gone is not None and gone.cause.kind is not Kind.LEFT
+        has_ended = end.record.by == name or (seen.entry(name) is not None and not has_failed)
+        # Releases before 0.7 stored only the run id, which leaves the names to decide.
+        last = end.last or Experiment(replica_id=end.record.by, run_id=end.record.run_id)
+        verdict = judge_finished(self._own, last, end.before, has_ended=has_ended)
+        if verdict.relation is Relation.SAME:
+            if verdict.why:
+                logger.warning(_LATE, name, verdict.why, _APART)
             return None
         return JobMismatch(
-            f"{name} has trained nothing, because job {self._keys.job!r} has already finished. This seems "
-            f"to be a new run: {why}. To train, set a new job name (FTKIT_JOB) or run id (FTKIT_RUN_ID)"
+            f"{name} has trained nothing, because job {self._keys.job!r} has already finished. To train, "
+            "set a new run id (FTKIT_RUN_ID), and a new checkpoint_dir unless the finished training should "
+            f"go on. This seems to be a new run: {verdict.why}"
         )
 
-    def _object(self, peers: list[Experiment], before: _Entry | None) -> None:
-        name = self._own.replica_id
-        objection = objection_to_joining(self._own, peers, None if before is None else before.latest)
-        if objection is not None and objection.is_refusal:
+    def _act_on(self, verdict: Verdict) -> None:
+        name, job = self._own.replica_id, self._keys.job
+        if verdict.relation is Relation.OTHER:
             raise JobMismatch(
-                f"{name} cannot join job {self._keys.job!r}, which seems to be another experiment: "
-                f"{objection.why}. Give each experiment its own job name (FTKIT_JOB). If this is a replica "
-                "of that job, give it a name (FTKIT_REPLICA_ID)"
+                f"{name} cannot join job {job!r}, which seems to be another experiment: {verdict.why}. If it "
+                f"is, {_APART}. If it is a replica of that job, {_how_to_join(verdict)}"
             )
-        if objection is not None:
-            logger.warning(
-                "%s joins job %r and takes its weights and hyperparameters, although %s. If these are "
-                "separate experiments, stop this one, and give each its own job name (FTKIT_JOB)",
-                name,
-                self._keys.job,
-                objection.why,
+        if verdict.relation is Relation.UNKNOWN:
+            self.doubt = (
+                f"{name} joins job {job!r} and takes its weights and hyperparameters, although "
+                f"{verdict.why}. If it is another experiment, stop it, and {_APART}. If it is a replica of "
+                f"that job, {_how_to_declare(self._own, verdict)}"
             )
 
     def _members(self) -> list[Experiment]:

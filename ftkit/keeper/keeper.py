@@ -61,6 +61,7 @@ from ftkit.keeper.stats import (
     transfer_stage,
 )
 from ftkit.keeper.status_pipe import StatusWriter
+from ftkit.telemetry.audible import PREFIX
 from transport.net import Peer
 
 logger = logging.getLogger(__name__)
@@ -260,6 +261,7 @@ class Keeper:
             case ev.Held(member=True) if not self._is_member:
                 self._is_member = True
                 self._tell_position()
+                self._warn_of_doubt()
                 self._welcome()
             case ev.Entered() if event.version is not None:
                 self._launcher.training(event.version.step)
@@ -370,6 +372,13 @@ class Keeper:
                 "the job's secret changed, probably because etcd lost its data; using the new secret"
             )
             self._welcome()
+
+    def _warn_of_doubt(self) -> None:
+        """Say in the log, the event log and the launcher's last lines that this may be another experiment."""
+        if self._admitted is not None and (doubt := self._admitted.doubt):
+            logger.warning("%s", doubt)
+            self._recorder.hear(msg.Note(time.time(), "warning", doubt, 0), 0)
+            self._launcher.remark(PREFIX + doubt)
 
     def _welcome(self) -> None:
         assert self._admitted is not None, "its key was written"
@@ -561,6 +570,7 @@ class Keeper:
                     transfer=transfer,
                     checkpoint_error=self._checkpoints.error,
                     snapshot=self._checkpoints.snapshot,
+                    doubt=self._admitted.doubt if self._admitted else "",
                 )
             )
             if totals is not None:

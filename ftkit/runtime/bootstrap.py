@@ -13,17 +13,18 @@ import re
 import socket
 import time
 import uuid
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 import msgspec
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from torch.distributed.rendezvous import rendezvous
 
-from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
+from ftkit.config import Settings, agent_store, launch_pipe, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
 from ftkit.config.release import describe_mix, release
+from ftkit.core.experiment import IN_EARLIER_TRAINING, Experiment
 from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
 from ftkit.groups.store import RendezvousStore, join_address
@@ -35,6 +36,7 @@ from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
+from ftkit.runtime.state.trainings import Training
 
 logger = logging.getLogger(__name__)
 
@@ -51,12 +53,6 @@ _LEFT_EARLY = "this replica was asked to leave before it had joined the job"
 
 _starts: defaultdict[tuple[int | None, int], Iterator[int]] = defaultdict(itertools.count)
 """Counts the managers of each rank at each store, so that a later one reads no key of an earlier one."""
-
-_trainings: Counter[tuple[str, str]] = Counter()
-"""How many training runs this process has completed, for each (job name, replica id) pair.
-
-A script may train several times in a row, each time with a new `Manager`. The count tells the runs apart.
-"""
 
 
 def _look_for_local_etcd(urls: tuple[str, ...]) -> None:
@@ -102,8 +98,9 @@ class Bootstrap:
         self._group_store: Store | None = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
         self._number = next(_starts[None if agent_store() else settings.master_port, settings.group_rank])
-        self.training = _trainings[settings.job, settings.replica_id]
-        """How many training runs this process has completed before this one."""
+        self.training = Training(settings)
+        self.experiment: Experiment | None = None
+        """What this replica has been asked to train. Only rank 0 knows it, from the time that it joins."""
         self.may_skip_training = False
         """Whether the script is able to skip this training run.
 
@@ -213,7 +210,7 @@ class Bootstrap:
         experiment = None
         if first and self._mailbox.welcome is None:  # a replacement keeper gets the same layout
             self._layout = self._state.layout()
-            experiment = own_experiment(settings, self._state.optimizers(), self.training)
+            experiment = self.experiment = own_experiment(settings, self._state.optimizers(), self.training)
         return Hello(
             rank=settings.group_rank,
             pid=os.getpid(),
@@ -227,7 +224,7 @@ class Bootstrap:
             user_data=self._user_data,
             trains_locally=self._state.beside_training,
             has_copies=self._state.has_copies,
-            run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
+            run=self.training.run(),
             release=release(),
             experiment=experiment,
             may_skip_training=self.may_skip_training,
@@ -267,7 +264,7 @@ class Bootstrap:
         if self.setup is not None and not is_barrier and value is None:
             return self.setup
         self._num_barriers += is_barrier
-        run = msgspec.structs.replace(own_run(self._settings.run_id), training=self.training)
+        run = self.training.run()
         question = AskSetup(self._settings.group_rank, self._num_barriers, self.planned_replicas(), run)
         if value is not None:
             question = msgspec.structs.replace(question, broadcast=next(self._broadcasts), value=value)
@@ -316,24 +313,19 @@ class Bootstrap:
             if not has_answer():
                 raise QuorumTimeout(f"could not join within quorum_timeout: {mailbox.waiting}")
         if isinstance(mailbox.fatal, Overtaken):
-            self.end_training()
+            self.training.end()
         mailbox.check()
         welcome = mailbox.welcome
         if welcome is None and interrupted():
             raise Left(_LEFT_EARLY)
         if welcome is None:
+            if mailbox.waiting.endswith(IN_EARLIER_TRAINING):
+                self.training.retry_previous()
             raise EtcdUnavailable(
                 f"could not join job {self._settings.job!r} within {self._settings.timeout:g} s (timeout): "
                 f"{mailbox.waiting}; etcd is expected at {', '.join(self._settings.etcd)}"
             )
         return welcome
-
-    def end_training(self) -> None:
-        """Count this training run as complete.
-
-        If the script creates another `Manager`, that manager joins the job's next training run.
-        """
-        _trainings[self._settings.job, self._settings.replica_id] = self.training + 1
 
     def close(self) -> None:
         """Close the rendezvous stores and the connection to the keeper process."""

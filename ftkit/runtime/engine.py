@@ -41,6 +41,7 @@ from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.exit_code import (
@@ -211,7 +212,10 @@ class Engine:
         self.script = Script()
         """Where the script is in its loops. The runtime only reads this."""
         self.watch = LoopWatch(self.script, self.step.passes, self.state.rewind)
-        self.checkpoints = create_checkpointer(quorums, self.state, self.watch, self.bootstrap.training)
+        ownership = Ownership(settings, lambda: self.bootstrap.experiment)
+        self.checkpoints = create_checkpointer(
+            quorums, self.state, self.watch, self.bootstrap.training, ownership
+        )
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
@@ -312,6 +316,7 @@ class Engine:
                 lambda: self.bootstrap.group_store,
             )
             features.add(*filter(None, [self.checkpoints.snapshots]), self.checkpoints, saver)
+            features.add(self.checkpoints.contents.ownership)
             self.opened.callback(saver.stop)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
             features.add(RankCheck(num_ranks, self._unsharded_weights))
@@ -479,7 +484,9 @@ class Engine:
         if ended:
             self.confirm_end()
         if ended and self.driver.joined and not self.driver.closed:
-            self.bootstrap.end_training()
+            self.bootstrap.training.end()
+        elif self.driver.joined and not self.driver.closed:
+            self.bootstrap.training.end_with(error)
         self.leave(ended=ended)
 
     def confirm_end(self) -> None:

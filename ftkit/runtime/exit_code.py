@@ -90,7 +90,12 @@ def unsaved_code() -> int:
 
 
 def _fail_if_unsaved() -> None:
-    if (code := unsaved_code()) and getattr(sys, "last_value", None) is None:
+    replace_exit_code(unsaved_code())
+
+
+def replace_exit_code(code: int) -> None:
+    """Make this exiting process return `code`, unless that is 0 or an exception has ended the script."""
+    if code and getattr(sys, "last_value", None) is None:
         # `os._exit` would skip the other exit handlers and drop the buffers of open files. The C library
         # calls `_exit(code)` only after Python has shut down.
         libc = ctypes.CDLL(None)

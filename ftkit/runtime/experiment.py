@@ -1,11 +1,13 @@
-"""Describe what this process has been asked to train, so that its keeper can compare that with the job."""
+"""Describe what this process has been asked to train, for a comparison with a job or a checkpoint."""
 
 from __future__ import annotations
 
 import hashlib
+import re
 import socket
 import sys
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,32 +17,59 @@ import torch
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config import REPLICA_INDEX, Settings, child_environment, is_set, launch_pipe, own_run
 from ftkit.config.paths import escape_path
-from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME
-from ftkit.core.experiment import Experiment
+from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, is_placed
+from ftkit.config.scrub import names_secret
+from ftkit.core.experiment import DIRECTORY, Experiment, short_hash
 from ftkit.errors import StorageError
 from ftkit.runtime.state.hyperparameters import as_constructed
+from ftkit.runtime.state.trainings import Training
 
 _LONGEST = 60
 _CONFIGURATIONS = {".py", ".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg"}
 _READ_BYTES = 1 << 20
 """How much of a file is compared, together with its size. A larger file is data, not a configuration."""
+_FLAG = re.compile(r"(--[A-Za-z][\w.-]{0,80}|-[A-Za-z]{1,3})(?:=|$)|([+~]*[A-Za-z_][\w.-]{0,80})=")
+"""The name in `--lr`, `--lr=0.1` or `optimizer.lr=0.1`. Any other word is a value, and is only hashed."""
+_QUOTED = re.compile(rb"""['"{:]([A-Za-z_]\w*)(?=['"},:])""")
+"""A name that may be a variable's, as in `environ["LR"]`, `${LR}` or `${oc.env:LR,0.1}`."""
+_OF_THE_PLACE = re.compile(
+    r"(FTKIT|SLURM(?!_ARRAY_TASK_ID)|TORCH|NCCL|GLOO|CUDA|OMP|MKL|OMPI|PMIX?|PET|POD|KUBERNETES|RAY|SSH|XDG)_?.*"
+    r"|(.*_)?(RANK|WORLD_SIZE|HOST|HOSTNAME|ADDR|PORT|VISIBLE_DEVICES|REPLICAS?|NODE|HOME|CACHE|PROXY)(_.*)?"
+    r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_",
+    re.IGNORECASE,
+)
+"""The variables that say where and how a process runs, rather than what it trains."""
 
 
 def own_experiment(
-    settings: Settings, optimizers: Sequence[torch.optim.Optimizer], training: int
+    settings: Settings, optimizers: Sequence[torch.optim.Optimizer], training: Training
 ) -> Experiment:
     """Return this replica's experiment. Call this before the replica receives any state."""
     environ = child_environment()
     script, *arguments = sys.argv or [""]
+    files = _read_files(sys.argv)
+    has_named_replica = _has_named_replica(settings)
+    facts = {
+        "the script's name": Path(script).name,
+        DIRECTORY: settings.checkpoint_dir,
+        **_named_arguments(arguments),
+        **_named_variables([content for _, content in files.values()], environ),
+    }
     return Experiment(
         replica_id=settings.replica_id,
         run_id=own_run(settings.run_id).id,
         has_given_run=bool(settings.run_id),
         launch=environ.get(LAUNCH_TIME) or environ.get(RUN_TIME, ""),
-        is_named=settings.job != "default" or _has_named_replica(settings),
-        training=training,
-        command=_hash(repr([Path(script).name, *arguments, settings.checkpoint_dir])),
-        files=_hash_files(sys.argv),
+        is_named=settings.job != "default" or has_named_replica,
+        has_named_job=settings.job != "default",
+        has_named_replica=has_named_replica or settings.replica_id != socket.gethostname(),
+        is_standalone=environ.get(DERIVED_NAME) == STANDALONE and not has_named_replica,
+        is_placed=is_placed(environ, settings.replica_id),
+        training=training.index,
+        trial=training.trial,
+        command=short_hash([Path(script).name, *arguments, settings.checkpoint_dir]),
+        facts={name: short_hash(value) for name, value in facts.items()},
+        files={name: short_hash(found) for name, found in files.items()},
         options={name: _short(text) for name, text in as_constructed(optimizers).items()},
     )
 
@@ -52,28 +81,44 @@ def _has_named_replica(settings: Settings) -> bool:
     return has_name or REPLICA_INDEX in child_environment() or settings.planned_replicas > 1
 
 
-def _hash_files(words: Sequence[str]) -> dict[str, str]:
-    """Return a hash of each script or configuration file that a word names, as in `--config=run.yaml`."""
+def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:
+    """Return the values of each flag, except secrets. Even the hash of a weak password would reveal it."""
+    found = defaultdict[str, list[str]](list)
+    name = "the arguments without a flag"
+    for word in words:
+        if flag := _FLAG.match(word):
+            name = f"the argument {flag[1] or flag[2]}"
+        value = word[flag.end() :] if flag else word
+        found[name] += [value] if value else []
+    return {name: values for name, values in found.items() if not names_secret(name)}
+
+
+def _named_variables(contents: Sequence[bytes], environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables whose names occur in the script or its configuration files."""
+    names = {name.decode() for content in contents for name in _QUOTED.findall(content)} & environ.keys()
+    kept = (name for name in sorted(names) if not (_OF_THE_PLACE.fullmatch(name) or names_secret(name)))
+    return {f"the variable {name}": environ[name] for name in kept}
+
+
+def _read_files(words: Sequence[str]) -> dict[str, tuple[int, bytes]]:
+    """Return the size and start of each script or configuration file that one of the words names."""
     paths = [Path(word.rpartition("=")[2]) for word in words]
     found = {}
     # A joiner must not wait for a mount that hangs, so the other files are then left out.
     with suppress(StorageError), limited(GLANCE_S):
         for path in (path for path in paths if path.suffix in _CONFIGURATIONS):
             with suppress(OSError):
-                found[escape_path(path.name)] = request(f"read {path}", partial(_hash_file, path))
+                found[escape_path(path.name)] = request(f"read {path}", partial(_read_file, path))
     return found
 
 
-def _hash_file(path: Path) -> str:
+def _read_file(path: Path) -> tuple[int, bytes]:
     if not path.is_file():  # Reading a named pipe would take the script's input.
         raise FileNotFoundError(path)
     with path.open("rb") as file:
-        return _hash(repr((path.stat().st_size, file.read(_READ_BYTES))))
+        return path.stat().st_size, file.read(_READ_BYTES)
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}... ({_hash(text)})"
-
-
-def _hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
+    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}... ({digest})"

@@ -61,13 +61,23 @@ def test_a_second_experiment_is_refused_even_if_both_start_at_once(keys, registe
     keys.start("b", "0.2")
 
 
-def test_a_member_that_returns_with_another_rate_gets_a_warning(keys, caplog):
+def test_a_member_that_returns_with_another_rate_gets_a_warning(keys):
     keys.start("a", "0.1")
-    keys.start("b", "0.1")
+    assert not keys.start("b", "0.1", is_named=True).doubt
     keys.etcd.revoke(keys.leases.pop())
-    assert not caplog.text
-    keys.start("b", "0.2")
-    assert "and takes its weights and hyperparameters" in caplog.text
+    assert "and takes its weights and hyperparameters" in keys.start("b", "0.2").doubt
+
+
+def test_a_second_array_cannot_take_the_name_of_a_queued_task_unless_it_follows_the_advice(keys):
+    first = {"run_id": "slurm-1", "is_named": True, "facts": {"the argument --data": "books"}}
+    other = {"run_id": "slurm-2", "is_named": True, "facts": {"the argument --data": "code"}}
+    keys.start("a", "0.1", **first)
+    keys.start("b", "0.1", **first)
+    keys.etcd.revoke(keys.leases.pop())
+    with pytest.raises(JobMismatch, match=r"the argument --data.* set FTKIT_RUN_ID=slurm-1$"):
+        keys.start("b", "0.1", **other)
+    assert not keys.start("c", "0.1", **other | {"run_id": "slurm-1", "has_given_run": True}).doubt
+    assert not keys.start("b", "0.1", **first).doubt
 
 
 def test_a_new_run_is_refused_each_time_and_a_crashed_member_still_exits(keys):
@@ -75,7 +85,7 @@ def test_a_new_run_is_refused_each_time_and_a_crashed_member_still_exits(keys):
     keys.start("b", "0.1", is_named=True)
     keys.finish(by="a")
     assert [keys.is_late(name, "0.2", is_named=True) for name in "aacc"] == [False] * 4
-    assert [keys.is_late(name, "0.1", is_named=True) for name in "abc"] == [True] * 3
+    assert [keys.is_late(name, "0.1", is_named=True, has_named_job=True) for name in "abc"] == [True] * 3
     assert [keys.is_late(name, "0.1") for name in "abc"] == [False, True, False]
 
 

@@ -65,6 +65,8 @@ class Directory:
     membership: Membership
     training: int = 0
     """The index of the current training, in a script that runs several in sequence."""
+    is_trial: bool = False
+    """Whether that training is a trial of a search, which has a directory of its own."""
     origin: Origin = field(default_factory=Origin)
 
     def lineage(self) -> Lineage:

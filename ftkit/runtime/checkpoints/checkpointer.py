@@ -36,6 +36,7 @@ from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, ve
 from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.snapshots import Snapshots
@@ -44,6 +45,7 @@ from ftkit.runtime.feature import Feature, Numbers, SaveStatus
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.trainings import Training
 
 logger = logging.getLogger(__name__)
 
@@ -60,13 +62,12 @@ _UNFINISHED = (
 
 
 def create_checkpointer(
-    quorums: Quorums, registry: StateRegistry, loop: LoopWatch, training: int
+    quorums: Quorums, registry: StateRegistry, loop: LoopWatch, training: Training, ownership: Ownership
 ) -> Checkpointer | None:
     """Create the checkpointer, or return None if `checkpoint_dir` is not set.
 
-    A script may run several trainings in sequence. `training` is the index of the current one, starting at 0.
-    If an environment variable sets the directory, all these trainings get the same path. The second training
-    then uses the subdirectory `training-2`, and so on.
+    A script may run several trainings in sequence. If an environment variable sets the directory, all
+    of them get the same path. The second training then uses the subdirectory `training-2`, and so on.
     """
     settings = quorums.settings
     url = settings.checkpoint_dir
@@ -79,9 +80,9 @@ def create_checkpointer(
         raise ConfigError("snapshot_dir must be a directory on each host, such as /dev/shm/ftkit, not a URL")
     if settings.snapshot_dir is None and settings.snapshot_interval != defaults["snapshot_interval"]:
         raise ConfigError("snapshot_interval is set, but snapshot_dir is not, so no snapshot would be taken")
-    if training and is_set("checkpoint_dir"):
-        url = f"{url.rstrip('/')}/training-{training + 1}"
-    return Checkpointer(CheckpointStore(url), quorums, registry, loop, training)
+    if training.folder and is_set("checkpoint_dir"):
+        url = f"{url.rstrip('/')}/{training.folder}"
+    return Checkpointer(CheckpointStore(url), quorums, registry, loop, training, ownership)
 
 
 class Checkpointer(Feature):
@@ -93,7 +94,8 @@ class Checkpointer(Feature):
         quorums: Quorums,
         registry: StateRegistry,
         loop: LoopWatch,
-        training: int,
+        training: Training,
+        ownership: Ownership,
     ) -> None:
         settings = self._settings = quorums.settings
         self._quorums = quorums
@@ -101,16 +103,18 @@ class Checkpointer(Feature):
         self._store = store
         self._request_s = max(LEAST_S, settings.timeout)
         """How long a start waits for one request to the storage."""
-        self._training = training
+        self._training = training.index
         self._claim = Claim(
             store, settings.job, self._publish, lambda why: quorums.tell_keeper(CheckpointReport(outage=why))
         )
         self.membership = Membership(quorums)
-        directory = Directory(settings, store, self._claim, self.membership, training)
+        directory = Directory(
+            settings, store, self._claim, self.membership, training.index, training.is_trial
+        )
         self._origin = directory.origin
         self.joiner = JoinerCheck(directory, quorums)
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
-        self.contents = Contents(registry, settings.job, loop)
+        self.contents = Contents(registry, settings.job, loop, ownership)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         parts = (directory, quorums, self.contents, self._saver)
         self.snapshots = Snapshots(*parts, self.schedule, self._stalling) if settings.snapshot_dir else None
@@ -468,6 +472,7 @@ class Checkpointer(Feature):
         The record of a later training would also keep a restart from repeating an unsaved earlier one.
         """
         has_failed = unsaved_code() > 0 if self._training else self._has_failed
+        has_failed |= self.contents.ownership.lacks_result
         return has_failed or not is_result_stored(self._rank.version, self._saver.saved)
 
     def before_exit(self, *, ended: bool) -> None:

@@ -23,6 +23,7 @@ from ftkit.errors import CheckpointDirInUse
 from ftkit.groups.ballots import BallotBox
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
+from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.checkpoints.ranks import differing, hashes_of
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
 from ftkit.runtime.state.garbage import rare_collections
@@ -99,7 +100,8 @@ class Collected(NamedTuple):
 class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
-    def __init__(self, registry: StateRegistry, job: str, loop: LoopWatch) -> None:
+    def __init__(self, registry: StateRegistry, job: str, loop: LoopWatch, ownership: Ownership) -> None:
+        self.ownership = ownership
         self._registry = registry
         self._job = job
         self.local: LocalTraining | None = None
@@ -218,6 +220,7 @@ class Contents:
         """Return the metadata for the checkpoint's manifest file, such as the job name."""
         return {
             "job": self._job,
+            **self.ownership.describe(),
             "reason": reason.value,
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,

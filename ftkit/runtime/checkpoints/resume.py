@@ -164,6 +164,8 @@ class Resumer:
         if self._agree(bool(difference) and self._settings.group_rank == 0) and chosen is not None:
             raise mismatch(chosen, store.url, difference or "the model of rank 0 differs")
         if is_start:
+            if own is not None:
+                self._contents.ownership.check(own, self._store.url)
             if not has_been_used:
                 self._refuse_to_start_over(has_other_state=version.step > 0 or store is self._source)
             probe(self._store, lambda number: self._everyone(number, limit_s), leads=leads)
@@ -238,7 +240,7 @@ class Resumer:
         """
         assert self._quorums.quorum is not None, "a quorum has been joined"
         lost = self._directory.membership.unfinished(self._quorums.quorum)
-        may_be_new = has_other_state or self._directory.training > 0
+        may_be_new = has_other_state or self._directory.training > 0 or self._directory.is_trial
         if lost is None or (may_be_new and lost.directory != self._store.location):
             return
         raise NoUsableCheckpoint(

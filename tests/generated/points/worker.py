@@ -25,6 +25,7 @@ from ftkit.runtime import bootstrap
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.checkpoints import claim
 from ftkit.runtime.quorum import quorums
+from ftkit.runtime.state import trainings
 from tests.generated.points.script import Script
 from tests.generated.points.shape import RETURNS, Shape
 from tests.generated.points.shortcuts import take_shortcuts
@@ -103,7 +104,7 @@ class Worker(logging.Handler):
         self._points: list[str] = []
         self._is_dead, self.manager = False, None
         self._kept_step = 0
-        bootstrap._trainings.clear()
+        trainings._counts.clear()
         quorums.SAVE_S = 0.0 if self._order.fault == "loss" else _SALVAGE_S  # No peer returns after a loss.
         torch.default_generator.manual_seed(self._order.seed)
         try:

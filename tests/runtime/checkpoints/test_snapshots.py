@@ -16,8 +16,8 @@ from ftkit.checkpoint import parts
 from ftkit.checkpoint.leftovers import describe_leftovers
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
-from ftkit.runtime import bootstrap
 from ftkit.runtime.checkpoints import snapshots
+from ftkit.runtime.state import trainings
 from tests.compat import directories
 from tests.compat.programs import Net
 from tests.support.checkpoint_job import ENDLESS, errors, resumed_at, run, status
@@ -241,7 +241,7 @@ def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_
     """The crash comes after step 11. By then, the Trainer has written its own, older checkpoint of step 8."""
 
     def start():
-        monkeypatch.setattr(bootstrap, "_trainings", Counter())  # as in a new process
+        monkeypatch.setattr(trainings, "_counts", Counter())  # as in a new process
         return directories.run(kind)
 
     monkeypatch.setenv("FTKIT_ALONE", "1")
