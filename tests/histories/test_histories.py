@@ -1,0 +1,54 @@
+"""No history of submissions lets an experiment train another's model silently, or refuses a right restart."""
+
+import itertools
+
+import pytest
+
+from ftkit.core import experiment
+from ftkit.core.experiment import Relation, Tie
+from tests.histories.plan import KNOWN, histories, play, sample, violations
+from tests.histories.pure import PureWorld
+from tests.histories.real import real_world
+
+
+def wrong(chosen):
+    """Return the first history that goes wrong without processes, and why."""
+    judged = ((history, violations(play(history, PureWorld()))) for history in chosen)
+    return next((found for found in judged if found[1]), None)
+
+
+@pytest.mark.parametrize(
+    "stride", [211, pytest.param(1, marks=[pytest.mark.extended, pytest.mark.timeout(900)])]
+)
+def test_no_history_goes_wrong_in_the_decisions(stride):
+    assert wrong(itertools.islice(histories(), 0, None, stride)) is None
+
+
+@pytest.mark.parametrize(
+    ("tie", "relation", "symptom"),
+    [
+        (Tie.RIVALS, Relation.SAME, "silently trained"),
+        (Tie.NAME, Relation.SAME, "trained"),
+        (Tie.RUN, Relation.OTHER, "was refused"),
+    ],
+)
+def test_the_search_finds_a_wrong_row_of_the_rule(monkeypatch, tie, relation, symptom):
+    monkeypatch.setitem(experiment.RULE, tie, (relation,) * 3)
+    assert symptom in wrong(itertools.islice(histories(), 0, None, 211))[1][0]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "pruned trial",
+        "finished directory",
+        *(pytest.param(one, marks=pytest.mark.extended) for one in ("second array", "standalone", *range(6))),
+    ],
+)
+def test_no_history_goes_wrong_with_real_processes(tmp_path, name):
+    with real_world(tmp_path) as world:
+        processes = play(KNOWN.get(name) or sample(name, 1)[0], world)
+    assert processes[0].has_trained
+    assert violations(processes) == []
