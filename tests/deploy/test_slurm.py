@@ -6,6 +6,7 @@ The nodes claim the CPUs, memory and GPUs that the scripts ask for. Flags of sba
 import itertools
 import os
 import re
+import textwrap
 
 import pytest
 
@@ -29,6 +30,7 @@ SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/%n.pid
 SlurmdSpoolDir={folder}/spool-%n
 SlurmdParameters=config_overrides
+SlurmdTimeout=30
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 MpiDefault=none
@@ -69,9 +71,14 @@ class Slurm:
         idle = ("sinfo", "--noheader", "--format=%D %t")
         sandbox.wait_until(lambda: sandbox.run(*idle, check=False).stdout == "4 idle\n", "the nodes are idle")
 
-    def submit(self, recipe, *flags):
-        flags = ("--parsable", "--output=task-%a.log", *flags)
-        self.array = self.sandbox.run("sbatch", *flags, RECIPES / recipe, "train.py").stdout.strip()
+    def submit(self, recipe, *flags, arguments=()):
+        words = ("--parsable", "--output=task-%a.log", *flags, RECIPES / recipe, "train.py", *arguments)
+        self.array = self.sandbox.run("sbatch", *words).stdout.strip()
+
+    def kill_daemon(self, name):
+        """End the controller or a node's daemon. The jobs' processes live on."""
+        signal = "TERM" if name == "slurmctld" else "KILL"  # The controller saves its state, as in a reboot.
+        self.sandbox.run("bash", "-c", f"kill -{signal} $(cat {name}.pid)")
 
     def task(self, number):
         shown = self.sandbox.run("scontrol", "--oneliner", "show", "job", f"{self.array}_{number}").stdout
@@ -260,6 +267,96 @@ def test_in_one_allocation_the_other_group_finishes_after_the_loss_of_a_node(slu
     training.finish(0)
     assert slurm.result(0)[2] == 0
     training.check_model(0)
+
+
+@pytest.mark.parametrize("flags", ["TERM", "HUP", "INT", "QUIT", "USR1", "USR2", "USR1 --full"])
+def test_each_usual_signal_saves_the_last_step_and_requeues_the_task(slurm, flags):
+    """Slurm signals every process of the step, and with `--full` also the batch script."""
+    training, sandbox = Training(slurm.sandbox, ranks=2), slurm.sandbox
+    slurm.submit("slurm.sbatch", "--array=0", TWO_GPUS)
+    training.wait_for({0: 1})
+    sandbox.run("scancel", "--signal", *flags.split(), f"{slurm.array}_0")
+    sandbox.wait_until(lambda: slurm.task(0)["Restarts"] == "1", "the task is requeued")
+    assert "exiting with code 75" in slurm.log(0)
+    assert [*sandbox.folder.glob(f"**/step-{training.steps(0)[-1].step:09}-*/manifest*")]
+
+
+@pytest.mark.parametrize("recipe", ["slurm.sbatch", "slurm-multinode.sbatch"])
+def test_a_task_that_crashes_while_the_controller_is_down_is_requeued(slurm, recipe):
+    training, sandbox = Training(slurm.sandbox, ranks=1), slurm.sandbox
+    slurm.submit(recipe, "--array=0", "--nodes=1", "--gpus-per-node=1")
+    training.wait_for({0: 1})
+    slurm.kill_daemon("slurmctld")
+    training.fail(0, 1)
+    sandbox.wait_until(lambda: "slurm_load_partitions" in slurm.log(0), "the requeue fails", 400)
+    sandbox.start("slurmctld", from_debian("slurmctld"), "-D")
+    sandbox.wait_until(lambda: training.lives(0) == 2, "the task returns", 400)
+
+
+def test_the_replacement_of_a_task_whose_daemon_has_died_waits_for_its_name(slurm):
+    """Slurm gives the node up and requeues the task, whose processes train on."""
+    training, sandbox = Training(slurm.sandbox, ranks=1), slurm.sandbox
+    sandbox.env["FTKIT_LEASE_TTL"] = "10"
+    slurm.submit("slurm.sbatch", "--array=0-1", "--gpus-per-node=1")
+    training.wait_for({0: 1, 1: 1})
+    slurm.kill_daemon(slurm.task(1)["NodeList"])
+    sandbox.wait_until(lambda: "the exit of its predecessor" in slurm.log(1), "the replacement waits", 400)
+    waited_from = len(training.steps(1))
+    sandbox.wait_until(lambda: len(training.steps(1)) > waited_from + 100, "the old process trains on")
+    training.fail(1, 1)
+    training.wait_for({0: 1, 1: 2})
+    training.finish(0)
+    assert slurm.result(1)[:2] == ("COMPLETED", "0:0")
+    training.check_model(0, 1)
+
+
+def test_a_second_array_does_not_take_the_name_of_a_queued_task(slurm):
+    training, sandbox = Training(slurm.sandbox, ranks=1), slurm.sandbox
+    slurm.submit("slurm.sbatch", "--array=0-1", "--gpus-per-node=1", arguments=["--data=books"])
+    training.wait_for({0: 1, 1: 1})
+    first = slurm.array
+    sandbox.run("scontrol", "requeuehold", f"{first}_1")
+    sandbox.wait_until(lambda: slurm.task(1)["JobState"] == "PENDING", "the task is queued")
+    slurm.submit("slurm.sbatch", "--array=1", "--gpus-per-node=1", arguments=["--data=code"])
+    sandbox.wait_until(lambda: slurm.task(1)["JobState"] == "FAILED", "the second array is refused")
+    assert "the argument --data" in slurm.log(1)
+    assert training.lives(1) == 1
+    sandbox.run("scontrol", "release", f"{first}_1")
+    training.wait_for({0: 1, 1: 2})
+
+
+SWEEP = """
+import sys, torch, ftkit
+model = torch.nn.Linear(1, 1, bias=False).double()
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), float(sys.argv[2]))
+with ftkit.Manager() as manager:
+    model, optimizer = ftkit.prepare(manager, model, optimizer)
+    for step in manager.steps(5):
+        optimizer.zero_grad()
+        model(torch.ones(1).double()).backward()
+        optimizer.step()
+print(f"result {sys.argv[2]} {model.module.weight.item():.3f}", flush=True)
+"""
+
+
+@pytest.mark.parametrize("start", ["#!/bin/bash", "for lr"])
+def test_each_sweep_of_the_manual_trains_separate_models(slurm, start):
+    """Only the numbers of ranks and tasks are smaller than on the page."""
+    sandbox, page = slurm.sandbox, MANUAL.with_name("sweeps.md").read_text()
+    lines = textwrap.dedent(re.search(rf"(?m)^    {start}.*\n(    .*\n)+", page)[0])
+    lines = lines.replace("node 8", "node 1").replace("0-3", "0-1")
+    recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
+    (sandbox.folder / "replica.sbatch").write_text(
+        recipe.replace("node=8", "node=1").replace("400G", "1G").replace("=64", "=1")
+    )
+    (sandbox.folder / "train.py").write_text(SWEEP)
+    sandbox.env |= {"FTKIT_ETCD": "http://etcd-1:2379", "FTKIT_LEASE_TTL": "30", "OMP_NUM_THREADS": "1"}
+    sandbox.run("bash" if start == "for lr" else "sbatch", input=lines)
+    sandbox.wait_until(lambda: not sandbox.run("squeue", "--noheader").stdout, "the sweep ends", 600)
+    output = "".join(path.read_text() for path in sandbox.folder.glob("slurm-*.out"))
+    assert set(re.findall(r"result (.*)", output)) == {"0.1 -0.500", "0.01 -0.050", "0.001 -0.005"}, output
+    assert set(re.findall(r"exiting with code (\d+)", output)) == {"0"}
 
 
 def test_a_wrong_setting_is_not_requeued(slurm):
