@@ -60,3 +60,43 @@ def test_ftkits_own_seeds_do_not_count_as_the_scripts(script, tmp_path):
     """The reference would recurse forever, and replicas with different seeds would get equal batches."""
     (tmp_path / "script.py").write_text(SETUP + script)
     subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True)
+
+
+AVERAGES = """
+import torch
+from ftkit.lab.port.state import Averages
+
+weight, averages = torch.ones(2, 3), Averages()
+moved, copied, constant = torch.zeros(3, 2, 3).unbind()
+moved, copied, constant = moved.clone(), copied.clone(), constant.clone()
+TABLE = {torch.add: "function", torch.Tensor.add: "method"}
+
+class Tabled(torch.Tensor):
+    @classmethod
+    def __torch_function__(cls, function, types, args=(), kwargs=None):
+        assert function is torch.add or function is torch.Tensor.add
+        return TABLE[function]
+
+averages.watch([weight])
+tabled = weight.as_subclass(Tabled)
+assert (torch.add(tabled, 1), weight + tabled) == ("function", "method")
+assert not torch.overrides.has_torch_function((weight,))
+moved.lerp_(weight, 0.5)
+copied.copy_(0.75 * copied + 0.25 * weight)
+constant.copy_(weight)
+assert sorted(one.mean().item() for one in averages.tensors()) == [0.25, 0.5]
+
+@torch.jit.script
+def double(x):
+    return torch.add(x, x)
+
+assert torch.equal(double(weight), 2 * weight)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+def test_the_search_for_moving_averages_does_not_change_torchs_dispatch(tmp_path):
+    """A script's branch for tensor subclasses may be broken, because no real run enters it."""
+    (tmp_path / "script.py").write_text(AVERAGES)
+    subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True)

@@ -1,33 +1,33 @@
-"""Word the fixes that `ftkit check-port` suggests, in the terms of the script's framework."""
+"""Word the fixes that `ftkit check-port` suggests, in the terms of the script's framework.
+
+A fix says what to write. It names a part of the script only if the check has observed that part.
+"""
 
 from __future__ import annotations
 
-UNPORTED = "remove torch.distributed and the DDP wrapper, because a replica has no RANK and no process group"
-MEMORY = "use shorter sequences or smaller batches, because the check turns off torch.compile"
-WRITER = "replace `rank == 0` with {writer}"
-NEW_WRITER = (
-    "any replica can become the writer, so open loggers with manager.writer.only(), and define what the "
-    "writer needs on first use"
-)
+UNPORTED = "a replica has no RANK and no process group, so remove the code that needs them"
+MEMORY = "use smaller batches, because the check runs all replicas on this host, and compiles nothing"
+WRITER = "write the file only under {writer}"
+NEW_WRITER = "any replica can become the writer, so create what the writer needs on first use{opening}"
 ASK = "the writer can change, so test {writer} each time, instead of storing the result of a test"
 ALL_CHANGE = "change the model and the state on every replica, and only log and save under {writer}"
 RESTART = "a restarted replica enters the loop in the middle, so define what the loop needs before the loop"
 SCHEDULER = "pass the scheduler to {prepare}"
 OPTIMIZER = "pass the optimizer to {prepare}"
 SCALER = "pass the GradScaler to ftkit.prepare, and use the scaler that it returns"
-LOOP = "replace range() with {epochs}"
+LOOP = "let the job count the loop, with {epochs}"
 COUNTER = "a restart resets your own counters, so count with {counters}"
 ITERATIONS = 'not every iteration makes exactly one update, so pass count="iterations" to {manager}.steps()'
 VALIDATION = "leave the validation loader unprepared, or put the whole loop over it under torch.no_grad()"
 QUEUE = (
     "the global batch shrinks while a replica is absent, so take sizes from the gathered tensors, and let "
-    "a queue wrap around (docs/porting.md)"
+    "any store of them wrap around (docs/porting.md)"
 )
 LOADER = (
     "the loop reads a loader that is not prepared; pass it to {loader}, and read the one that is returned"
 )
-SAMPLER = "the samples have another order, so keep the original's sampler, its seed and its set_epoch calls"
-SET_EPOCH = "each epoch begins with the same batch, so keep the original's set_epoch call"
+SAMPLER = "the samples have another order, so keep the original's sampler and how it is seeded"
+SET_EPOCH = "each epoch begins with the same batch, so reshuffle as the original does, such as with set_epoch"
 ALL_DATA = "give the prepared loader all data, because ftkit divides it"
 DIVIDE = "let ftkit divide the data: pass {loader} a loader over all of it, or over ftkit.Lanes"
 INTERLEAVE = "pass interleave=True to ftkit.Lanes, or let each lane end"
@@ -37,21 +37,21 @@ WRAPPER = (
 )
 SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"
 OWN_PART = "let each lane yield only its own part of the data, and the same part on all replicas"
-SEED = "replace `seed + rank` with {manager}.seed(seed), after the model is built"
+SEED = "give each rank its own numbers with {manager}.seed(seed), after the model is built"
 STEP_SEED = "call {manager}.seed(base + step) in each step before drawing data"
 ITERATOR = "a restart resets your own iterator, so pass DataLoader(ftkit.Lanes(...)) to {loader}"
 ITERATOR_OR_SEED = f"if the batches are random, {STEP_SEED}; otherwise {ITERATOR}"
 EVALUATION = "evaluate all data on every replica"
 MODEL_SEED = "build the model from the seed that rank 0 had, and call {manager}.seed() after that"
 COMMITTED = "change it only {committed}"
-AVERAGE = "put the EMA into {state}"
+AVERAGE = "put that copy into {state}"
 BEST = "keep the best metric in {state}"
-PATIENCE = "keep what decides about an early stop, such as a patience counter, in {state}"
+PATIENCE = "keep the variables that decide when the loop ends in {state}"
 HIDDEN = "a restart resets your own variables; put those that matter into {state}, or count with {counters}"
 IN_PLACE = "update the registered dict in place instead of replacing it"
 ALIKE = (
     "make each change of a rate or a weight on every replica, from values that have passed through "
-    "{manager}.average_metrics; torch.distributed covers only one replica"
+    "{manager}.average_metrics"
 )
 METRIC = "update it on every replica, from values that have passed through {manager}.average_metrics"
 ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
@@ -71,6 +71,7 @@ _PLAIN = {
     "epochs": "manager.epochs() or manager.steps()",
     "counters": "manager.current_step(), manager.steps() or ftkit.enumerate(loader)",
     "writer": "manager.writer",
+    "opening": "",
     "state": "Manager(state=...)",
     "committed": "if optimizer.committed is true",
     "collectives": "manager.allreduce or ftkit.all_gather",
@@ -82,6 +83,7 @@ _TRAINER = {
     "state": "the state_dict of a callback",
 }
 _WORDS = {
+    "": {"opening": ", or with manager.writer.only()"},
     "accelerate": {
         "manager": "accelerator.manager",
         "prepare": "accelerator.prepare",
@@ -118,7 +120,8 @@ _WORDS = {
         "counters": "state.global_step",
         "writer": "state.is_world_process_zero",
         "committed": "in on_step_end, which a failed step does not reach",
-        "collectives": "accelerator.reduce or accelerator.gather",
+        "collectives": "trainer.accelerator.reduce or trainer.accelerator.gather",
+        "opening": ", or in on_train_begin",
     },
 }
 

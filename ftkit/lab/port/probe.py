@@ -102,7 +102,6 @@ class Probe(Recorder, Feature):
     def install(self) -> None:
         """Also take part in the steps of the manager that the script will create."""
         super().install()
-        self._averages.__enter__()  # type: ignore[no-untyped-call]
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
         surround(Batches, "__next__", self._draw)
@@ -282,10 +281,7 @@ class Probe(Recorder, Feature):
         )
         self._summary.own = {}  # Further optimizers may share this step.
         self._is_after_fault = False
-        self._averages.shapes = {
-            weight.shape for weight in state_of(self._manager).optimized() if weight.ndim > 1
-        }
-        self._averages.written.clear()
+        self._averages.watch(state_of(self._manager).optimized())
         return True
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 
 from ftkit.lab.port.recorder import Recorder
-from ftkit.lab.port.torch_inside import surround
+from ftkit.lab.port.torch_inside import surround, surround_builtin
 from ftkit.runtime.step.passes import Passes
 
 
@@ -27,4 +27,4 @@ def watch_queues(recorder: Recorder) -> None:
                 update.queue_places.add(int(part.start))
 
     surround(Passes, "note_gathered", gather)
-    surround(torch.Tensor, "__setitem__", assign)
+    surround_builtin(torch.Tensor, "__setitem__", assign)

@@ -11,10 +11,9 @@ from contextlib import suppress
 from typing import Any
 
 import torch
-from torch.overrides import TorchFunctionMode
 
 from ftkit.lab.port.records import Fingerprint, Update
-from ftkit.lab.port.torch_inside import without_modes
+from ftkit.lab.port.torch_inside import surround_builtin, without_modes
 from ftkit.runtime.state.digest import checksums, plain_tensors
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.registry import StateRegistry
@@ -23,7 +22,7 @@ from ftkit.runtime.state.tree import tensors_in
 _OF_FTKIT = re.compile(r"ftkit|epoch\.|data\d*\.|.*\bparam_groups\.")
 """The values that are not compared: ftkit's bookkeeping, and the rates that a script sets within a step."""
 _EPOCH = re.compile(r"(ftkit\.loops|data\d*)\.epoch")
-_AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*")
+_AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*|copy_")
 _CHUNK, _DIRECTIONS = 1 << 18, 4
 
 
@@ -78,7 +77,7 @@ def _leaves(state: object, path: str) -> Iterator[tuple[str, Any]]:
         yield path[:-1], state
 
 
-class Averages(TorchFunctionMode):
+class Averages:
     """Finds moving averages of the weights, in whatever container the script keeps them.
 
     Such a tensor has the shape of a weight matrix, is the result of an addition after an update, and still
@@ -86,22 +85,31 @@ class Averages(TorchFunctionMode):
     """
 
     def __init__(self) -> None:
-        self.shapes: set[torch.Size] = set()
-        self.written: MutableMapping[torch.UntypedStorage, torch.dtype] = weakref.WeakKeyDictionary()
+        self._shapes: set[torch.Size] | None = None
+        self._written: MutableMapping[torch.UntypedStorage, torch.dtype] = weakref.WeakKeyDictionary()
 
-    def __torch_function__(
-        self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None
-    ) -> Any:
-        result = func(*args, **(kwargs or {}))
-        name = getattr(func, "__name__", "")
-        if _AVERAGING.fullmatch(name):
-            self.written.update(self._storages(args[0] if result is None else result))
-        elif name == "copy_" and any(source in self.written for source in self._storages(args[1:])):
-            self.written.update(self._storages(result))  # as in `average.copy_(0.9 * average + 0.1 * weight)`
+    def watch(self, weights: Iterable[torch.Tensor]) -> None:
+        """Look for new averages of these weights. The first call wraps torch's additions.
+
+        A `TorchFunctionMode` would see them too, but it sends a script into its branches for subclasses.
+        """
+        is_wrapped, self._shapes = self._shapes is not None, {one.shape for one in weights if one.ndim > 1}
+        self._written.clear()
+        for owner in () if is_wrapped else (torch, torch.Tensor):
+            for name in filter(_AVERAGING.fullmatch, dir(owner)):
+                surround_builtin(owner, name, self._note)
+
+    def _note(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        # A copy counts as in `average.copy_(0.9 * average + 0.1 * weight)`.
+        if original.__name__ != "copy_" or any(one in self._written for one in self._storages(args[1:])):
+            self._written.update(self._storages(args[0] if result is None else result))
         return result
 
     def _storages(self, result: object) -> dict[torch.UntypedStorage, torch.dtype]:
-        matrices = (one for one in tensors_in(result) if not one.is_nested and one.shape in self.shapes)
+        matrices = (
+            one for one in tensors_in(result) if not one.is_nested and one.shape in (self._shapes or ())
+        )
         with suppress(RuntimeError):  # The tensors within `torch.vmap` have no storage.
             return {one.untyped_storage(): one.dtype for one in plain_tensors(matrices)}
         return {}
@@ -109,5 +117,5 @@ class Averages(TorchFunctionMode):
     def tensors(self) -> list[torch.Tensor]:
         """Return the tensors that were written and still exist."""
         return [
-            torch.empty(0, dtype=dtype, device=one.device).set_(one) for one, dtype in self.written.items()
+            torch.empty(0, dtype=dtype, device=one.device).set_(one) for one, dtype in self._written.items()
         ]

@@ -8,20 +8,24 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
+from torch.jit import _builtins
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils import fetch, worker
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from ftkit.data.lanes import workers
 from ftkit.lab.port.generators import GENERATORS
+from ftkit.runtime.state.tree import tensors_in
 
 _worker_loop: Callable[..., None] = worker._worker_loop
 without_modes = torch._C.DisableTorchFunction
-"""A context in which no `TorchFunctionMode` sees, and slows down, the calls of torch."""
+"""A context in which no mode or subclass of the script sees the calls of torch."""
 has_lost_cuda: Callable[[], bool] = torch.cuda._is_in_bad_fork
 """Returns whether this process was forked from one that had used CUDA."""
 _ALIASES: dict[int, list[tuple[dict[str, Any], str]]] = {}
 """For the id of a function, the variables in which the modules of `follow_aliases` hold it."""
+_OPERATORS: list[tuple[object, str, object, object]] = []
+"""The owner and the name of each surrounded operator, its original and its replacement."""
 
 
 def import_compiler() -> None:
@@ -44,6 +48,27 @@ def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, patched)
     for scope, key in _ALIASES.get(id(original), ()):
         scope[key] = patched
+
+
+def surround_builtin(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    """Surround one of torch's operators, so that TorchScript and `__torch_function__` still recognize it."""
+    original = getattr(owner, name)
+    surround(owner, name, functools.partial(_dispatch, wrapper))
+    _OPERATORS.append((owner, name, original, getattr(owner, name)))
+    if operator := _builtins._find_builtin(original):  # type: ignore[no-untyped-call]
+        _builtins._register_builtin(getattr(owner, name), operator)  # type: ignore[no-untyped-call]
+
+
+def _dispatch(wrapper: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Put torch's operators back while a subclass or a mode runs, because it may look them up in a table."""
+    operators = _OPERATORS if torch.overrides.has_torch_function([*tensors_in(args)]) else ()
+    for owner, name, original, _ in operators:
+        setattr(owner, name, original)
+    try:
+        return wrapper(*args, **kwargs)
+    finally:
+        for owner, name, _, patched in operators:
+            setattr(owner, name, patched)
 
 
 def control_loaders(on_batch: Callable[[object, bool], None]) -> None:
