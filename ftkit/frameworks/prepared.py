@@ -30,6 +30,7 @@ from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
+from ftkit.frameworks.attributes import ModelAttributes
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.frameworks.unread import UnreadLoaders
@@ -172,6 +173,9 @@ class Prepared:
         Training batches are divided among the ranks. In evaluation, every rank reads all batches.
         """
         self.needs_equal_ranks = False
+        self._attributes = ModelAttributes(lambda: self.parts)
+        runtime.add_feature(self._attributes)
+        # A new part would keep earlier releases from joining, so this one also holds the attributes.
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.read_ahead = ReadAhead(passes_of(self.manager))
         runtime.add_feature(self.read_ahead)
@@ -179,11 +183,12 @@ class Prepared:
         runtime.add_feature(self.unread)
 
     def _save_epoch(self) -> dict[str, Any]:
-        return {"ranks": self.manager.settings.group_world_size}
+        return {"ranks": self.manager.settings.group_world_size, "attributes": self._attributes.save()}
 
     def _load_epoch(self, state: Any) -> None:
         if self.needs_equal_ranks:
             check_ranks(self.manager, state)
+        self._attributes.receive(state.get("attributes", {}))
         if "epoch" in state:  # Older releases kept the position in the loop here.
             self._loops.move_to({**state, "epoch": state["epoch"] + state["has_ended"]})
 
@@ -284,7 +289,7 @@ class Prepared:
 
 
 class _TrainingBatches:
-    """The `Source` of a prepared loader. It yields each batch in a list, because a batch may be None."""
+    """A prepared loader's `BatchSource`. It yields each batch in a list, because a batch may be None."""
 
     repeats_steps = False
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.frameworks.attributes import ChangedAttributes
 from ftkit.lightning.lightning_inside import loaders_epoch
 from ftkit.runtime.state.registry import can_be_sent
 

@@ -18,7 +18,7 @@ from ftkit.errors import FtkitError, JobMismatch
 from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
-from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of
 from ftkit.runtime.state.objects import load_object
@@ -77,7 +77,7 @@ class SharedState:
     def __init__(self, strategy: Any) -> None:
         self._strategy = strategy
         self._trainer = strategy.lightning_module.trainer
-        self.attributes = ChangedAttributes(self._trainer)
+        self.attributes = attributes_of_fit(self._trainer)
         self._before_hooks = BeforeHooks(self._trainer, self.attributes)
         self._received: Any = None
         """A copy of the training state that another replica has sent, or None.

@@ -1,8 +1,8 @@
 """Collect the Trainer state that a joining replica needs, and load that state on the joining replica.
 
-The state consists of the model, the optimizer, the scheduler, and certain attributes of the Trainer and its
-callbacks: other models (reference, teacher, reward, EMA), objects with a `state_dict`, tensors, and numbers
-that have changed since training began.
+The state consists of the model with its changed attributes, the optimizer, the scheduler, and certain
+attributes of the Trainer and its callbacks: other models (reference, teacher, reward, EMA), objects with a
+`state_dict`, tensors, and numbers that have changed since training began.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from transformers.trainer_callback import ExportableState
 from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
+from ftkit.frameworks.attributes import ModelAttributes
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
 from ftkit.runtime.state.hidden import attributes_of, report, walk
@@ -62,6 +63,8 @@ class TrainerParts:
         self._declared = declared
         self._trainer, self._optimizer, self._limits = trainer, optimizer, limits
         self._initial = self._numbers()
+        self._of_model = ModelAttributes(lambda: [trainer.model])
+        self._of_model.observe()
         self.unfinished: dict[str, Any] = {}
         """Entries that replace the live ones in `state_dict`, if the state is saved during an evaluation.
 
@@ -98,6 +101,7 @@ class TrainerParts:
         return {
             "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
             "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
+            "attributes": self._of_model.save(),
             "numbers": {
                 name: n for name, n in self._numbers(self._declared).items() if n != self._initial.get(name)
             },
@@ -123,6 +127,7 @@ class TrainerParts:
         for name, saved in state["tensors"].items():
             self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else device))
         self._load_numbers(state["numbers"])
+        self._of_model.receive(state.get("attributes", {}))
         objects, owners = self._objects(), self._owners()
         for name, saved in state["objects"].items():
             if name in objects:

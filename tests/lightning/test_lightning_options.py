@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from ftkit.errors import ConfigError, Overtaken
 from ftkit.lightning import FtkitStrategy, fabric, past
-from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.lightning.attributes import attributes_of_fit
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning issues warnings
 
@@ -229,7 +229,7 @@ def test_only_changed_attributes_that_describe_no_cache_are_sent():
     module, trainer = Module(), trainer_with()
     trainer.strategy.connect(module)
     module.rank, module.weight, module.net[0].cached_length, module.net[0].cache = 1, 1.0, 0, None
-    attributes = ChangedAttributes(trainer)
+    attributes = attributes_of_fit(trainer)
     attributes.observe()
     module.weight, module.last_output, module.net[1].momentum = 0.5, torch.ones(1), 0.2
     module.net[0].cached_length, module.net[0].cache = 8, torch.ones(8)
