@@ -262,7 +262,9 @@ def _register(prepared: Prepared, kind: str, item: Any) -> None:
 
 def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any]) -> nn.Module:
     trained = [p for p in model.parameters() if p.requires_grad]
-    if not trained or any(replica.parameters >= set(trained) for replica in passes_of(manager).replicas):
+    if not trained or any(
+        replica.parameters >= set(trained) for replica in passes_of(manager).current_replicas()
+    ):
         return model
     if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in model.modules()):
         raise ConfigError(

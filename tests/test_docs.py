@@ -302,7 +302,7 @@ def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_the_script_for_sharded_models_trains(tmp_path):
-    (snippet,) = python_snippets(ROOT / "docs/sharding.md")
+    snippet, _ = python_snippets(ROOT / "docs/sharding.md")
     launch_sharded(snippet, 5, tmp_path)
 
 

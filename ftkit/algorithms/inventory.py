@@ -78,7 +78,7 @@ class Inventory:
         self.is_sharded = any(self.groups.values())
         self.has_ddp = has_torch_ddp(roots)
         """Whether torch's DDP averages gradients within the group, at the end of the backward pass."""
-        self._is_on_meta = any(parameter.is_meta for parameter in self.names)
+        self.is_on_meta = any(parameter.is_meta for parameter in self.names)
         self._tables = [table for root in roots for table in member_tables(root)]
         self._members = self._current_members()
         self._shapes = [*map(_SHAPE, self.names)]
@@ -162,13 +162,14 @@ class Inventory:
         The check applies only to sharded models, models on the meta device, and lists of several pipeline
         stages.
         """
-        for root in self._roots if self.is_sharded or self._is_on_meta or len(self._roots) > 1 else ():
+        for root in self._roots if self.is_sharded or self.is_on_meta or len(self._roots) > 1 else ():
             reshard(root)
             new = [name for name, p in root.named_parameters() if p.requires_grad and p not in self.names]
             if new:
                 raise ConfigError(
                     f"parameter {new[0]} was replaced after ftkit.replicate(), for example by to_empty(); "
-                    "call ftkit.replicate() after the parameters are materialized"
+                    "load the weights before you create ftkit's optimizer, or shard with torch's "
+                    "fully_shard and call ftkit.replicate() after the load"
                 )
 
 

@@ -130,6 +130,7 @@ class Optimizer(torch.optim.Optimizer):
         self._manager = manager
         self._runtime = wrapper_interface(manager)
         self._passes = passes_of(manager)
+        self._passes.current_replicas()  # A model from the meta device has its weights by now.
         self._updates = self._passes.updates
         self._name = name
         self._schedulers: list[Scheduler] = []

@@ -270,6 +270,14 @@ class Replica:
             self._model = Inventory(self._modules)
             self._follow_model()
 
+    def follow_materialized(self) -> None:
+        """Take the new parameters of a model from the meta device, if the script has loaded it since."""
+        if self._model.is_on_meta and not self._runtime.joined:
+            self._model = Inventory(self._modules)
+            self._follow_model()
+            for module in self._modules:
+                state_of(self._manager).declare_again(module)
+
     def remove(self) -> None:
         """Remove all hooks from the model, so that its gradients and buffers stay local from now on."""
         self._is_removed = True

@@ -467,6 +467,11 @@ class StateRegistry:
         self._models[name], self._declared[name] = module, Declared(module)
         self._layouts[name] = layout_of(name, module)
 
+    def declare_again(self, module: torch.nn.Module) -> None:
+        """Take a declared model's present structure as the one with which each replica starts."""
+        for name in [name for name, one in self._models.items() if one is module]:
+            self.declare_model(module, name, any_sharding=self._any_sharding)
+
     def declare_wrapper(self, wrapper: torch.optim.Optimizer) -> None:
         """Declare a wrapper of an optimizer, on which the script may build a scheduler."""
         self._wrappers.add(wrapper)

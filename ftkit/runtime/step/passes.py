@@ -45,6 +45,9 @@ class Replica(Protocol):
     def state_dict(self) -> object:
         """Return the wrapper's metadata, which is sent to joining replicas so that all have the same."""
 
+    def follow_materialized(self) -> None:
+        """Take the parameters that have replaced those on the meta device."""
+
     def remove(self) -> None:
         """Remove the hooks and stop averaging."""
 
@@ -180,13 +183,19 @@ class Passes:
         """Record that a later backward pass has reached `parameter`."""
         self.unused.pop(parameter, None)
 
+    def current_replicas(self) -> list[Replica]:
+        """Return the wrappers, after each has taken the weights that the setup has loaded into its model."""
+        for replica in self.replicas:
+            replica.follow_materialized()
+        return [*self.replicas]
+
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
         """Register a model wrapper. Its callback `end` runs after the last backward pass of each step.
 
         A script may wrap a model again. An earlier wrapper is therefore removed if the new one covers all of
         its parameters.
         """
-        for other in [*self.replicas]:
+        for other in self.current_replicas():
             if other.parameters <= replica.parameters:  # a script may wrap its model again
                 other.remove()
                 self.replicas.remove(other)
