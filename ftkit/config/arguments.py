@@ -55,6 +55,7 @@ class SettingArguments(TypedDict, total=False):
     init_sync: bool | None
     copy_ahead: bool | None
     rehearse: bool | None
+    stream_moments: bool | None
     planned_epochs: bool | None
     planned_batch: bool | None
     replicated_ranks: bool | None

@@ -266,6 +266,9 @@ class Settings(DeprecatedSettingsNames):
     rehearse: bool | None = _setting(
         "whether a joiner first runs one uncommitted step by itself", values.read_bool, shown="if it pays"
     )
+    stream_moments: bool = _setting(
+        "whether a joiner may receive the optimizer's moments during its first step", values.read_bool, True
+    )
     planned_epochs: bool = _setting(
         "an epoch has exactly len(loader) steps, and the samples of an absent replica wait for the next one",
         values.read_bool,

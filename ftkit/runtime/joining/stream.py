@@ -106,6 +106,8 @@ class MomentStream(Feature):
 
     def _lasting_refusal(self, moments: Moments) -> str:
         """Return why this job's moments must always move in the heal, or "" if they need not."""
+        if not self._settings.stream_moments:
+            return "stream_moments is off"
         if isinstance(self._transport, DistributedTransport):
             return "the process group cannot send it between the gradients"
         if self._step.passes.turns.has_top:

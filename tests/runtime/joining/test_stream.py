@@ -109,6 +109,7 @@ def test_a_script_that_reaches_for_the_moments_waits_for_them(site, habits):
         ("views edits", {}, "other objects refer"),
         ("hook", {}, "free of hooks"),
         ("", {"transport": "pg"}, "the process group"),
+        ("", {"stream_moments": 0}, "stream_moments is off"),
         ("nosy", {}, "an earlier stream has failed"),
     ],
 )
