@@ -154,7 +154,8 @@ class Manager(DeprecatedManagerNames):
 
         The code at the end of an epoch runs once per epoch, also across restarts and resumes. `number` is the
         job's total, so a second loop continues the count. `start` is the first epoch of a new job, for a
-        script that has loaded a checkpoint of its own.
+        script that has loaded a checkpoint of its own. For each form of loop, docs/loops.md has a table of
+        what a failed step undoes and repeats.
 
         A replica that starts within an epoch runs the code before the data loop again. ftkit ignores
         `add_param_group` there, and undoes other changes to the state from a copy in host memory, for which
@@ -181,14 +182,14 @@ class Manager(DeprecatedManagerNames):
     ) -> Iterator[int]:
         """Join the job, and yield the number of each step until `number` steps are committed.
 
-        Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the changes to the
-        schedulers and to the plain dicts in `state` are undone, and the same number is yielded again. `start`
-        is the first step of a new job, for a script that has loaded a checkpoint of its own.
+        Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the same number is
+        yielded again; docs/loops.md has a table of what is undone. `start` is the first step of a new job,
+        for a script that has loaded a checkpoint of its own.
 
         With `count="iterations"`, the loop counts as `range` does. Its body may then make several updates,
-        as in a GAN or in PPO, or none, if all replicas skip a batch. If an update fails, the whole iteration
-        is undone and repeated. ftkit expects as many updates as the longest of the last eight iterations has
-        made. If a replica joins just as an iteration exceeds that number, its further updates are skipped.
+        as in a GAN or in PPO, or none, if all replicas skip a batch. ftkit expects as many updates as the
+        longest of the last eight iterations has made. If a replica joins just as an iteration exceeds that
+        number, its further updates are skipped.
 
         Raises:
             FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.
