@@ -1,4 +1,7 @@
-"""Decide which warnings and errors of ftkit are true for a generated script. All others are false alarms."""
+"""Decide which warnings and errors of ftkit are true for a generated script. All others are false alarms.
+
+Each spec here comes from `Job.as_it_happened`, so a fault that was only planned excuses nothing.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ def _expected(spec: Spec) -> list[str]:
     restarts = any(fault.hits_all for fault in spec.faults)
     has_checkpoints = bool(spec.checkpoint_every)
     freezes = any(fault.kind in ("freeze", "hang") for fault in spec.faults)
+    kills_first = any((fault.kind, fault.victim) == ("kill", 0) for fault in spec.faults)
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
         "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
@@ -45,9 +49,7 @@ def _expected(spec: Spec) -> list[str]:
         "the script has loaded a state after": restarts and spec.own_resume and has_checkpoints,
         # All replicas were lost after the final checkpoint.
         "skipping the loop, because the job has already completed": restarts and has_checkpoints,
-        # The peers have stored a newer checkpoint, and deleted the one that a frozen replica was writing.
-        ".safetensors: FileNotFoundError": freezes and has_checkpoints,
         # The keeper logs the error that `explains_exit` judges.
-        "but the rest of the script has failed on": spec.faults and spec.stops_early,
+        "but the rest of the script has failed on": kills_first and spec.stops_early,
     }
     return [words for words, holds in conditions.items() if holds]

@@ -27,6 +27,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from tests.generated.spec import PHASES, Fault, Spec
+from tests.generated.writers import WRITTEN
 from tests.support import alarms
 
 
@@ -170,9 +171,34 @@ class Replica(Host):
             Path(f"ready-{self.order['after']}").touch()
 
         ftkit.Manager.__init__ = create_and_observe
+        self._observe_writes()
         # A loader's worker would inherit an armed fault, and strike it again in the dataset's lines.
         os.register_at_fork(after_in_child=partial(sys.settrace, None))
         super().run()
+
+    def _observe_writes(self) -> None:
+        """Record each line of the log, and each file that the script or its framework writes."""
+        save = torch.save
+
+        def note_file(path: object) -> None:
+            name = os.path.relpath(path) if isinstance(path, str | Path) else ""
+            if WRITTEN.fullmatch(name):
+                self.note("write", name=name)
+
+        def on_event(event: str, arguments: tuple) -> None:
+            if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+                note_file(arguments[0])
+
+        def print_and_note(*words: object, **options: object) -> None:
+            self.note("write", name=f"line {words[0]}")
+            print(*words, **options)
+
+        def save_and_note(state: object, f: object, *arguments: object, **options: object) -> None:
+            note_file(f)  # torch opens a path without Python.
+            save(state, f, *arguments, **options)
+
+        sys.addaudithook(on_event)
+        self.script["print"], torch.save = print_and_note, save_and_note
 
     def observe(self) -> None:
         self._manager.on_vote(self._on_vote)
@@ -314,7 +340,7 @@ class LocalReplica(Replica):
 
     def _note_step(self, _: object) -> None:
         is_dry = self.script["net"].last.weight.grad is None
-        self.note("step", batches=self.batches, values=self._values, is_dry=is_dry)
+        self.note("step", batches=self.batches, values=self._values, is_dry=is_dry, epoch=self._epoch)
         self.forget_batches()
 
     def _note_offer(self, local) -> None:
@@ -347,6 +373,7 @@ class LocalReplica(Replica):
 
     def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
         self._values = values_of(self.script)
+        self._epoch = self.script["loader"].epoch if self.spec.loader == "ftkit" else None
         self.batches.append(rows)
         self._pass("the backward pass", is_in_step=True)
 

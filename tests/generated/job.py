@@ -13,7 +13,7 @@ import threading
 import time
 import uuid
 import zlib
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cache
 from pathlib import Path
 
@@ -255,9 +255,15 @@ class Job(_Processes):
             return True
         done = max((note["step"] + 1 for one in self.processes for note in one.notes("commit")), default=0)
         steps_after = done - int((self.folder / f"struck-{number}").read_text())
-        return not explains_exit(
-            self.spec, process.error(), self.spec.faults[number], steps_after=steps_after
-        )
+        spec = self.as_it_happened()
+        return not explains_exit(spec, process.error(), spec.faults[number], steps_after=steps_after)
+
+    def as_it_happened(self) -> Spec:
+        """Return the spec without the faults that have not struck, and without a `break` that has not run."""
+        ends = [note["values"] for process in self.processes for note in process.notes("end")]
+        has_stopped = self.spec.stops_early and any(end["stats.bad_epochs"][1][0] >= 2 for end in ends)
+        struck = self.spec.faults[: len([*self.folder.glob("struck-*")])]
+        return replace(self.spec, faults=struck, stops_early=has_stopped)
 
     def _check_exits(self, indices, unless: Path | None = None) -> None:
         """Raise if a process of these replicas has failed, unless that file announces a fault."""

@@ -23,6 +23,7 @@ from tests.generated import render
 from tests.generated.explained import unexplained
 from tests.generated.job import Broken, Job, Process, Refused, Torchrun
 from tests.generated.spec import BATCH, Spec
+from tests.generated.writers import Life, wrong_writes
 
 TOLERANCE = 1e-7
 """The scripts compute in float64. Some frameworks round a validation loss to float32."""
@@ -80,6 +81,7 @@ def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Ver
                 rounds.compare(job)
             if source is None:
                 _check_alarms(job)
+                _check_writers(job)
         except Refused as error:
             return Verdict("refused", str(error))
         except Broken as error:
@@ -132,8 +134,19 @@ def _check_drift(job: Job) -> None:
 def _check_alarms(job: Job) -> None:
     """Require that a right script gets no warning, apart from those that its spec explains."""
     output = "\n".join(process.log() for process in job.processes)
-    alarms = unexplained(job.spec, output)
+    alarms = unexplained(job.as_it_happened(), output)
     _require(not alarms, f"false alarm: {alarms and alarms[0][:200]}")
+
+
+def _check_writers(job: Job) -> None:
+    spec, lives = job.as_it_happened(), []
+    for one in job.processes:
+        place = f"trainer-{one.order['replica']}", one.order["rank"], one.order["after"]
+        lives.append(Life(*place, one.notes("commit"), one.notes("write")))
+    fresh_starts = {-1, *(n for n, fault in enumerate(spec.faults) if fault.hits_all or spec.replicas == 1)}
+    times = [note["time"] for process in job.processes for note in process.notes("fault")]
+    wrong = next(wrong_writes(lives, fresh_starts, times), None)
+    _require(not wrong, f"writer: {wrong}")
 
 
 def _compare(job: Job, folder: Path) -> None:

@@ -5,6 +5,7 @@ GENERATED_BUG=no-sharded-state python scripts/generate.py --pairs --local
 
 from __future__ import annotations
 
+from ftkit.data.loader import DataLoader
 from ftkit.local.checkpoints import InnerState
 from ftkit.local.rounds import FragmentRound
 from ftkit.local.script_state import ScriptState
@@ -20,6 +21,8 @@ BUGS = {
     "endless-wait": (Lateness, "check", "progress.note_overdue(since)", "pass"),
     # A resume skips the rest of the saved iteration, and thus one step of the script's scheduler.
     "late-scheduler": (InnerState, "_has_counters", "return bool(others)", "return False and bool(others)"),
+    # `loader.epoch` counts the samples that are only reserved.
+    "early-epoch": (DataLoader, "_reached", "self._cursor.reached", "self._cursor.place.position"),
     # Each member takes the outer step with its own learning rate.
     "own-outer-rate": (FragmentRound, "apply", "rates=self._agreed_rates", "rates=self.rates"),
 }

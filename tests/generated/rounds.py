@@ -104,6 +104,8 @@ class Copy:
         """The samples since this replica has adopted the global parameters."""
         self._marks = [0] * len(self._masks)
         """How many of those samples each fragment has averaged."""
+        self._averaged = 0
+        """How many samples the job had averaged in the round that this replica has taken last."""
         self._last: dict = {}
         """The record of the last merge or adoption."""
         self._offered: dict = {}
@@ -136,6 +138,7 @@ class Copy:
         if notes[0]["is_dry"]:
             _require(may_be_dry, f"steps: {self._name} has dropped the gradients of an ordinary step")
             return
+        self._check_epoch(notes[0].get("epoch"))
         if self._is_in_step:
             script["tail"]()
         script["head"]()
@@ -159,6 +162,13 @@ class Copy:
             parameter.grad /= len(notes)
         script["update"]()
         self._since, self._is_in_step = self._since + 1, True
+
+    def _check_epoch(self, epoch: int | None) -> None:
+        """Require that `loader.epoch` counts the averaged samples, and no others but this replica's own."""
+        own = len(self._drawn) - min(self._marks)
+        least, most = (count // self._spec.samples for count in (self._averaged, self._averaged + own))
+        text = f"epochs: {self._name} is in epoch {epoch} after {self._averaged} and {own} samples"
+        _require(epoch is None or least <= epoch <= most, text)
 
     def _check_rows(self, batches: list[list[int]]) -> None:
         """Require that a stateful loader continues. A peer may have drawn the batches of its next step."""
@@ -274,6 +284,7 @@ class Copy:
     def _take(self, weights: torch.Tensor, note: dict) -> None:
         for parameter, values in zip(self._parameters, self._shaped(weights), strict=True):
             parameter.detach().copy_(values)
+        self._averaged = len(self.round.samples)
         error = self.error(weights, note)
         _require(
             error < TOLERANCE,

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.generated.explained import explains_exit, unexplained
+from tests.generated.job import Job
 from tests.generated.spec import Fault, Spec
 
 LOSS = (Fault("total loss", step=3, delay=0, victim=0, absence=1),)
@@ -37,13 +38,8 @@ FREEZE = (Fault("freeze", step=3),)
             {"faults": FREEZE},
         ),
         (
-            "could not write rank0-writer0-0.safetensors: FileNotFoundError",
-            Spec(faults=FREEZE, checkpoint_every=3),
-            {"faults": KILL},
-        ),
-        (
             "training has ended at step 6, but the rest of the script has failed on trainer-0",
-            Spec(faults=KILL, stops_early=True),
+            Spec(faults=(Fault("kill", step=3, victim=0),), stops_early=True),
             {"stops_early": False},
         ),
     ],
@@ -64,3 +60,10 @@ def test_only_a_writer_that_was_killed_just_before_a_break_may_report_a_missing_
         assert not explains_exit(spec, error, other, steps_after=0)
     for other in (Spec(), replace(spec, checkpoint_every=3)):
         assert not explains_exit(other, error, kill, steps_after=0)
+
+
+def test_a_planned_fault_or_break_excuses_nothing(tmp_path):
+    job = Job(Spec(faults=KILL + FREEZE, stops_early=True), tmp_path / "job", "")
+    assert job.as_it_happened() == Spec()
+    (job.folder / "struck-0").touch()
+    assert job.as_it_happened() == Spec(faults=KILL)

@@ -25,6 +25,7 @@ PLANTED = {
     "no-sharded-state": (replace(COUNTING, ranks=2, shards=True, samples=192), "state"),
     "counted-twice": (COUNTING, "counter"),
     "endless-wait": (replace(COUNTING, faults=(Fault("hang", 2),)), "hang"),
+    "early-epoch": (replace(COUNTING, loader="ftkit"), "epochs"),
     "late-scheduler": (replace(COUNTING, checkpoint_every=1, faults=(Fault("total loss", 6),)), "rate"),
 }
 """For each bug in `local_bugs.py`, a script that shows it, and the kind of its failure."""

@@ -421,8 +421,14 @@ class Saver:
                     assignment.version.step,
                     describe(attempt.committed.non_finite),
                 )
-        elif attempt.error is not None:
+        elif attempt.error is not None and not self._was_given_up(attempt):
             self._fail(assignment.version, attempt.error)
+
+    def _was_given_up(self, attempt: Attempt) -> bool:
+        """Return whether a write lacks its files because the peers of a lost writer have deleted them."""
+        quorum, writers = attempt.assignment.quorum, attempt.assignment.writers
+        has_vanished = isinstance(getattr(attempt.error, "__context__", None), FileNotFoundError)
+        return has_vanished and len(self._directory.membership.remaining(quorum, writers)) < len(writers)
 
     def _fail(self, version: Version, error: Exception) -> None:
         why = first_line(error) if isinstance(error, CheckpointError) else repr(error)

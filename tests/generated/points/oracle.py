@@ -57,7 +57,10 @@ def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
         _require(len(first) % size == 0, "rounds: a round is incomplete")
         iterations = [first[start : start + size] for start in range(0, len(first), size)]
         _check_samples(shape, iterations)
-        _check_rates(shape, [one[0].rate for one in iterations])
+        if shape.schedule in ("step", "first"):
+            _check_rates(shape, [one[0].rate for one in iterations])
+        else:
+            _check_rates_of_epochs(shape, first)
         for turn, (trace, found) in enumerate(zip(traces, result, strict=True)):
             expected = _replay(shape, trace, has_ends=shape.loop == "epochs" and not turn)
             is_close = all(map(math.isclose, found["weight"], expected))
@@ -108,6 +111,17 @@ def _check_rates(shape: Shape, rates: list[float]) -> None:
     calls = [round(model.rate(0) / rate) - 1 for rate in rates]
     last = math.inf if shape.loader == "lanes" else shape.iterations - 1  # Lanes have no plan.
     _require(calls == [min(n, last) for n in range(len(calls))], f"rate: the schedule has taken {calls}")
+
+
+def _check_rates_of_epochs(shape: Shape, trace: tuple[Update, ...]) -> None:
+    """Require one call per epoch, within the plan. A script's counter also counts the one failed step."""
+    calls = [round(model.rate(0) / update.rate) - 1 for update in trace]
+    length, num_samples = shape.iterations // EPOCHS, 0
+    for number, update in enumerate(trace[: shape.iterations]):
+        due = num_samples // shape.samples if shape.schedule == "epoch" else number // length
+        most = (number + 1) // length if shape.schedule == "counter" else due
+        _require(due <= calls[number] <= most, f"rate: the epochs' schedule has taken {calls}")
+        num_samples += len(update.samples)
 
 
 @lru_cache

@@ -20,6 +20,7 @@ from ftkit.core.script import Script
 from ftkit.data.cursor import Cursor
 from ftkit.data.feed import Feed
 from ftkit.loop.driver import Loops
+from ftkit.loop.lost_calls import LostCalls
 from ftkit.runtime.quorum import locked_rank
 from ftkit.runtime.step.passes import Passes
 
@@ -28,6 +29,7 @@ SEARCH = Path(__file__).parents[3] / "scripts/fault_points.py"
 
 def edit(owner: type, method: str, right: str, wrong: str) -> None:
     function, planted = getattr(owner, method), {}
+    function = getattr(function, "fget", function)
     source = textwrap.dedent(inspect.getsource(function))
     assert right in source, (
         f"{owner.__name__}.{method} has changed, so the bug must be planted in another way"
@@ -66,12 +68,18 @@ def keep_the_rate_of_a_failed_step() -> None:
     edit(Loops, "note_scheduler", "self._has_scheduler = True", "pass")
 
 
+def lose_the_call_of_an_epoch() -> None:
+    """A loop over `ftkit.DataLoader` undoes an epoch's call with its failed last step, as 0.7.0 did."""
+    edit(LostCalls, "give_back", "self._small.adopt(after)", "pass")
+
+
 BUGS = {
     "half-saved": leave_between_two_updates,
     "counted-filler": count_a_filler_in_later_updates,
     "missed-batch": keep_the_draws_of_an_undone_iteration,
     "lost-epoch": keep_the_end_of_an_undone_epoch,
     "early-rate": keep_the_rate_of_a_failed_step,
+    "lost-call": lose_the_call_of_an_epoch,
 }
 
 if __name__ == "__main__":

@@ -84,8 +84,7 @@ class Script:
         else:
             loader = prepare(self.loader())
         if shape.loop == "loader":
-            for rows in loader:
-                body(rows, True)
+            self.plain_loop(manager, loader, body)
             return
         if shape.loop == "iterations":
             batches = (rows for _ in range(100) for rows in loader)
@@ -110,10 +109,31 @@ class Script:
                 assert first == "trainer-0", f"the broadcast has returned the value of {first}"
             self.tail()
 
+    def plain_loop(self, manager, loader, body: Callable) -> None:
+        """Loop over ftkit's loader alone. Unless the schedule follows each step, this method calls it."""
+        progress, length = {"batches": 0, "epoch": 0}, self.shape.iterations // EPOCHS
+        manager.register_state({"progress": progress})
+        for rows in loader:
+            number, before = manager.current_step(), progress["epoch"]
+            if self.shape.schedule == "first" and number:
+                self.schedule.step()
+
+            def end(number=number, before=before) -> None:
+                progress.update(batches=progress["batches"] + 1, epoch=loader.epoch)
+                ends = {"counter": progress["batches"] % length == 0, "number": (number + 1) % length == 0}
+                if (ends | {"step": True, "epoch": loader.epoch > before}).get(self.shape.schedule):
+                    self.schedule.step()
+
+            self.end_step = end
+            body(rows, True)
+
+    def end_step(self) -> None:
+        self.schedule.step()
+
     def body(self, models, optimizers, backward, no_sync, rows: torch.Tensor, is_last: bool) -> None:
         if is_last:
             self.updates(rows, models, optimizers, backward)
-            self.schedule.step()
+            self.end_step()
             self.point("end of an iteration")
         else:
             with no_sync():

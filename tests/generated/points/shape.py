@@ -21,6 +21,7 @@ FAULTS = {
     "save": "both report an error, save after that iteration, die and resume",
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
+SCHEDULES = ("step", "first", "counter", "number", "epoch")
 RETURNS = ("restart", "freeze", "thaw")
 """The faults after which the peer trains alone for `Shape.absence` points."""
 
@@ -49,6 +50,9 @@ class Shape:
     """Whether each tail requires the first replica's value. No replica may be absent then."""
     logs: bool = False
     """Whether the Hugging Face Trainer averages its loss after each step, and so before each tail."""
+    schedule: str = "step"
+    """The scheduler is called after each "step", or "first" in it. In the loop over the loader, it may also
+    be called when a "counter" in the state, the step's "number" or the loader's "epoch" ends an epoch."""
 
     @property
     def samples(self) -> int:
@@ -90,6 +94,9 @@ def draw(seed: int) -> Shape:
     shape = Shape(
         front, loader, loop, body, batches, planned, poisoned, dice.randrange(2), dice.randint(1, 16)
     )
-    if loader == "ftkit" and dice.random() < 0.25:  # Such a loop undoes no committed update.
-        return replace(shape, loop="loader", body="update", planned=False)
+    if front == "plain" and dice.random() < (0.4 if loader == "ftkit" else 0.1):
+        # Such a loop undoes no committed update.
+        shape = replace(shape, loader="ftkit", loop="loader", body="update", planned=False, batches=6)
+        schedule = dice.choice(SCHEDULES)
+        return replace(shape, schedule=schedule, poisoned=poisoned and schedule == "step")
     return shape

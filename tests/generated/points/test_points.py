@@ -103,6 +103,14 @@ def test_a_plain_loop_over_ftkits_loader_keeps_the_schedule():
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_a_plain_loop_keeps_the_call_of_an_epoch_whose_last_step_fails():
+    """Point 7 is in the first epoch's last step. The call must also reach a joiner and a checkpoint."""
+    shape = Shape(loader="ftkit", loop="loader", batches=6, schedule="counter")
+    try_points("--shape", shape, "--point", 7, "--fault", "death", "replacement", "save")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("bug", "shape", "fault", "point", "kind"),
     [
@@ -111,6 +119,13 @@ def test_a_plain_loop_over_ftkits_loader_keeps_the_schedule():
         ("missed-batch", Shape(loader="ftkit", body="turns"), "error", 9, "samples"),
         ("lost-epoch", Shape(body="turns"), "save", 10, "samples"),
         ("early-rate", Shape(loader="ftkit", loop="loader"), "error", 4, "rate"),
+        (
+            "lost-call",
+            Shape(loader="ftkit", loop="loader", batches=6, schedule="counter"),
+            "error",
+            7,
+            "rate",
+        ),
     ],
 )
 def test_the_search_finds_an_earlier_bug_that_is_put_back(bug, shape, fault, point, kind):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import threading
 from itertools import count
@@ -15,6 +16,7 @@ import ftkit
 from ftkit.checkpoint.manifest import dump
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
+from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.staging import Staging
 from tests.checkpoint.helpers import flip
 from tests.support.resuming import Hook, backward, build, nothing, plain_torch, stored, train
@@ -431,3 +433,24 @@ def test_a_directory_that_cannot_be_written_to_stops_the_start(tmp_path: Path) -
     (tmp_path / "share").symlink_to(tmp_path / "not mounted")
     with pytest.raises(StorageError, match="could not write"):
         train(tmp_path / "share" / "run", 1)
+
+
+@pytest.mark.parametrize("is_excluded", [False, True])
+def test_files_that_vanish_are_an_error_unless_the_peers_have_given_the_checkpoint_up(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, is_excluded: bool
+) -> None:
+    """A replica that thaws continues a write whose folder its peers have deleted."""
+
+    def delete_folder(descriptor: int) -> None:
+        if (path := Path(f"/proc/self/fd/{descriptor}").readlink()).suffix == ".safetensors":
+            shutil.rmtree(path.parent)
+            if is_excluded:
+                monkeypatch.setattr(Membership, "remaining", lambda *_: [])
+
+    def save(manager: ftkit.Manager, _: object) -> None:
+        monkeypatch.setattr(os, "fsync", delete_folder)
+        assert not manager.save_checkpoint()
+        monkeypatch.undo()
+
+    train(tmp_path, 1, after=save)
+    assert ("could not write the checkpoint of step 1" in caplog.text) != is_excluded
