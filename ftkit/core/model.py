@@ -376,6 +376,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the members have a `checkpoint_dir`."""
     snapshots: bool = False
     """Whether the members have a `snapshot_dir`."""
+    planned_batch: bool = False
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""

@@ -30,7 +30,10 @@ _AGREED = (
     "takeover_after",
     "digest_every",
 )
+_SET_OR_NOT = {"planned_batch": "planned_batch", "checkpoints": "checkpoint_dir", "snapshots": "snapshot_dir"}
 
+_PLANNED_OFFSET = 100
+"""What `planned_batch` adds to the config's version. ftkit 0.7 ignores that setting, but not the version."""
 
 _MAX_LAYOUT_BYTES = 400_000
 """The size limit for the model layout in the config, because an etcd request is limited to 1.5 MB.
@@ -59,6 +62,7 @@ def own_config(
     digest_every: int,
     checkpoints: bool = False,
     snapshots: bool = False,
+    planned_batch: bool = False,
     token: str | None,
     fingerprint: str,
     layout: tuple[str, ...],
@@ -68,7 +72,7 @@ def own_config(
     A `group_world_size` of 0 allows groups with different numbers of ranks.
     """
     return JobConfig(
-        schema=SCHEMA,
+        schema=SCHEMA + _PLANNED_OFFSET * planned_batch,
         min_replicas=policy.min_replicas,
         max_replicas=policy.max_replicas,
         expected_replicas=policy.expected_replicas,
@@ -79,6 +83,7 @@ def own_config(
         digest_every=digest_every,
         checkpoints=checkpoints,
         snapshots=snapshots,
+        planned_batch=planned_batch,
         token="" if token else secrets.token_hex(32),
         token_sha256=_digest(token) if token else "",
         fingerprint=fingerprint,
@@ -90,20 +95,25 @@ def _digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
+def _version(config: JobConfig) -> int:
+    return config.schema - _PLANNED_OFFSET * config.planned_batch
+
+
 def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Describe the first setting in which a group differs from its job, or return None if they match."""
-    if ours.schema != theirs.schema:
+    if _version(ours) != _version(theirs):
         return (
-            f"this replica uses {name_version(ours.schema)}, but the job uses {name_version(theirs.schema)}"
+            f"this replica uses {name_version(_version(ours))}, but the job uses "
+            f"{name_version(_version(theirs))}"
         )
+    for name, setting in _SET_OR_NOT.items():  # These come first, because planned_batch sets max_replicas.
+        if getattr(ours, name) != getattr(theirs, name):
+            where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
+            return f"{setting} is set {where}"
     for name in _AGREED:
         mine, jobs = getattr(ours, name), getattr(theirs, name)
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
-    for name, setting in (("checkpoints", "checkpoint_dir"), ("snapshots", "snapshot_dir")):
-        if getattr(ours, name) != getattr(theirs, name):
-            where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
-            return f"{setting} is set {where}"
     if ours.token_sha256 != theirs.token_sha256:
         if not theirs.token_sha256:
             return "this replica has a token, but the job was started without one"
@@ -216,7 +226,7 @@ class Admission:
                     advice = (
                         f"All members must match the job's config (etcd key {self._keys.config}); "
                         "correct this replica's configuration, or choose another job name"
-                        if theirs.schema == self._config.schema
+                        if _version(theirs) == _version(self._config)
                         else "Install the job's ftkit release on this host. To upgrade the job instead, "
                         "write a checkpoint, stop all replicas, and start them all with the new release"
                     )

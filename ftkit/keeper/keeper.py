@@ -342,6 +342,7 @@ class Keeper:
             digest_every=settings.digest_every,
             checkpoints=settings.checkpoint_dir is not None,
             snapshots=settings.snapshot_dir is not None,
+            planned_batch=settings.planned_batch,
             token=settings.token,
             fingerprint=first.fingerprint,
             layout=first.layout,

@@ -236,6 +236,23 @@ def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch
     assert all(sorted(samples[epoch]) == list(range(48)) for epoch in range(max(samples)))
 
 
+@pytest.mark.parametrize("release", ["0c7ce78b"], indirect=True)
+@pytest.mark.parametrize("is_job_planned", [pytest.param(False, marks=pytest.mark.extended), True])
+def test_a_job_never_mixes_replicas_with_and_without_planned_batch(release, start, is_job_planned):
+    """The release does not know the setting, and nothing else differs, not even `max_replicas`."""
+    plain = WITH_EPOCHS.replace('checkpoint_dir="saved", checkpoint_every=10', "max_replicas=1")
+    plain = plain.replace("time.sleep(0.05)", "time.sleep(0.2); print(flush=True)")
+    planned = plain.replace("max_replicas=1", "max_replicas=1, planned_batch=True")
+    first = start("a", ROOT, planned) if is_job_planned else start("a", release, plain)
+    assert first.stdout.readline(), first.stderr.read()
+    refusals = {False: [(ROOT, planned, "planned_batch is set here but not in the job")]}
+    refusals[True] = [(release, plain, "a later release"), (ROOT, plain, "planned_batch is set in the job")]
+    for code, script, words in refusals[is_job_planned]:
+        _, error = (newcomer := start("b", code, script)).communicate()
+        assert (newcomer.returncode, words in error) == (2, True), error
+    assert first.poll() is None
+
+
 def upgrade_with_a_full_restart(release, start):
     old = start("a", release)
     assert str(release) in old.stdout.readline()
