@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdUnavailable
 from ftkit.etcd import metrics
-from ftkit.etcd.channel import Channel, LeaseLost, rpc
+from ftkit.etcd.channel import Channel, LeaseLost, grpc, rpc
 from ftkit.etcd.settings import EtcdSettings as EtcdSettings
 from transport.closing import Closing
 
@@ -264,6 +264,15 @@ class Etcd(Closing):
         """Make etcd discard the old values of all keys from before `revision`."""
         request = rpc.CompactionRequest(revision=revision)
         self.channel.call(lambda client: client.kvstub.Compact, request, idempotent=False)
+
+
+def stop_polling() -> None:
+    """Keep gRPC's waits from waking ten times a second to run signal handlers, in a process that has none.
+
+    The constant is private. If gRPC renames it, the waits poll as before.
+    """
+    with contextlib.suppress(AttributeError):
+        grpc._common.MAXIMUM_WAIT_TIMEOUT = 60.0
 
 
 def _keep_alive_once(client: Any) -> Any:

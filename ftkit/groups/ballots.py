@@ -281,15 +281,22 @@ class BallotBox:
                         return True
         return False
 
-    def hung_up(self) -> list[int]:
-        """Return the neighbors in the voting tree that have closed their connections. Any thread may ask."""
+    def hung_up(self, wait_s: float = 0.0, bell: socket.socket | None = None) -> list[int]:
+        """Return the neighbors in the voting tree that have closed their connections. Any thread may ask.
+
+        The call waits up to `wait_s` seconds for the first one, or for bytes on `bell`, which it discards.
+        """
         parent = [] if self._parent is None else [((self.rank - 1) // FAN_OUT, self._parent)]
         ranks = {sock.fileno(): rank for rank, sock in (*parent, *self._children)}
         poll = select.poll()
         for fd in ranks.keys() - {-1}:
             poll.register(fd, getattr(select, "POLLRDHUP", select.POLLHUP))  # Only Linux has the first.
-        closed = [ranks[fd] for fd, _ in poll.poll(0)]
-        return closed if self.configured else []
+        if bell is not None:
+            poll.register(bell, select.POLLIN)
+        ready = dict(poll.poll(1000 * wait_s))
+        if bell is not None and ready.pop(bell.fileno(), 0):
+            bell.recv(_PEEK_BYTES)
+        return [ranks[fd] for fd in ready] if self.configured else []
 
     def _reduce(
         self,

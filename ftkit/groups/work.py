@@ -98,10 +98,13 @@ class _OwnedWork(Work):
 class GroupWork(_OwnedWork):
     """A pending collective."""
 
+    _ended: threading.Event | None = None
+    """The event that ends a long wait. Each of torch's timed waits would end with a C++ exception."""
+
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the collective has completed; raise GroupError or Aborted if it has failed."""
         until = None if timeout is None else monotonic() + timeout.total_seconds()
-        while True:
+        while self._ended is None or self._ended.wait(None if until is None else until - monotonic()):
             # A collective that completes just after a wait times out is asked again; only its final result
             # counts.
             ended = self._inner.is_completed()
@@ -114,8 +117,11 @@ class GroupWork(_OwnedWork):
                 # Otherwise the session keeps the tensors until the next launch.
                 self._owner.ended(self._inner)
                 return True
-            if until is not None and monotonic() > until:
-                raise GroupError("the collective did not end within the timeout passed to wait()")
+            if self._ended is None:
+                event = threading.Event()
+                self._future.add_done_callback(lambda _, event=event: event.set())  # type: ignore[misc]
+                self._ended = event
+        raise GroupError("the collective did not end within the timeout passed to wait()")
 
     def is_completed(self) -> bool:
         """Return True if the collective has ended, successfully or not."""

@@ -19,7 +19,7 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
-from ftkit.etcd.client import Etcd
+from ftkit.etcd.client import Etcd, stop_polling
 from ftkit.etcd.embedded import reachable
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.first_contact import FirstContact
@@ -35,6 +35,7 @@ def main() -> int:
     # Ctrl-C and `kill` are meant for the trainers. The keeper must outlive them to report their exit to etcd.
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
         signal.signal(signal.Signals[name], signal.SIG_IGN)
+    stop_polling()
     contact = FirstContact()
     if not select.select([sys.stdin], [], [], 0)[0]:  # This keeper was started ahead of time.
         contact.start()

@@ -47,7 +47,7 @@ _SILENCE_S = 5.0
 
 A healthy keeper sends regular heartbeats. The limit is higher if `lease_ttl` is long.
 """
-_POLL_S = 0.5
+_POLL_S = 1.0
 _RETRY_S = 0.05
 _MOST_STARTS = 5
 _STARTS_WITHIN_S = 60.0

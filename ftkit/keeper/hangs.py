@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # The trainers import this module too, and do not need the st
 
 logger = logging.getLogger(__name__)
 
-SILENT_S = 0.5
+SILENT_S = 0.7
 """The seconds of silence after which the keeper assumes that a rank is stuck while holding the GIL.
 
 Each rank has a watchdog thread that writes regular reports. That thread cannot run without the GIL.

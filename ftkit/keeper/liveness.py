@@ -3,7 +3,7 @@
 Each rank holds a mutex in shared memory (`robust_mutex.py`). The kernel releases the mutex early in the
 process's exit, so the mutex gives the first sign of it. The thread flags in /proc then confirm the exit.
 Without the mutex, the process's pidfd reports the exit some milliseconds later. Both methods work even if
-forked children keep the rank's connection open. Suspensions and hangs are checked ten times a second.
+forked children keep the rank's connection open. Suspensions and hangs are checked four times a second.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
-CHECK_S = 0.1
+CHECK_S = 0.25
 _STACKS_S = 3.0
 """The maximum seconds to wait for the stack traces of hung ranks before killing those ranks."""
-_MOST_S = 0.3
+_MOST_S = CHECK_S + 0.2
 """The maximum seconds that a single check adds to the timers that detect hung and suspended ranks.
 
 A longer gap between checks may mean that the keeper itself was suspended. That time must not count against
@@ -153,7 +153,7 @@ class LivenessMonitor:
         """
         try:
             while not process.has_ended:
-                if mutex.wait(0.5) and _ends(process.pid):
+                if mutex.wait(60.0) and _ends(process.pid):
                     self._loop.call_soon_threadsafe(self._end, rank, process)
                     return
         except (OSError, AttributeError) as error:
@@ -181,30 +181,19 @@ class LivenessMonitor:
 
     def _check(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
         """Check whether one rank is suspended or hangs. Return its progress, or None if it is suspended."""
-        stops = is_suspended(process.pid)
+        latest = self._read(rank)
+        has_written = latest is not None and latest.mark != process.mark
+        process.mark = 0 if latest is None else latest.mark
+        stops = not has_written and is_suspended(process.pid)
         process.stopped_s = process.stopped_s + passed if stops else 0.0
         if process.is_stopped != (stops and process.stopped_s >= self._freeze_grace):
             process.is_stopped = not process.is_stopped
             self._on_stop(rank, process.is_stopped)
-        progress = None if stops else self._current(rank, process, passed)
+        if not stops:
+            process.silent_s = 0.0 if has_written else process.silent_s + passed
+        progress = None if stops else _current(latest, process.silent_s)
         self._enforce_limit(process, progress, passed)
         return progress
-
-    def _current(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
-        """Return what a rank is doing, according to its record in shared memory.
-
-        A watchdog thread in the rank updates the record. If the updates have stopped, another thread probably
-        holds the GIL, and the record is out of date. The rank is then reported as computing, even if the
-        record says that it is waiting.
-        """
-        progress = self._read(rank)
-        if progress is None or not progress.watchdog or progress.phase is StepPhase.LEAVING:
-            return progress
-        process.silent_s = process.silent_s + passed if progress.mark == process.mark else 0.0
-        process.mark = progress.mark
-        if process.silent_s < SILENT_S:
-            return progress
-        return msgspec.structs.replace(progress, phase=StepPhase.COMPUTE, pending=0, blocked=False)
 
     def _enforce_limit(self, process: _Process, progress: RankProgress | None, passed: float) -> None:
         """Kill the group if a rank has worked for too long without making progress.
@@ -238,6 +227,23 @@ class LivenessMonitor:
             where = "in its rehearsal" if progress.rehearses_since else f"after step {progress.version.step}"
             self._on_hang(f"hung {where} for {limit_s:g} s ({name})")
             self.kill()
+
+
+def _current(progress: RankProgress | None, silent_s: float) -> RankProgress | None:
+    """Return what a rank is doing, according to its record in shared memory.
+
+    A watchdog thread in the rank updates the record. If the updates have stopped, another thread probably
+    holds the GIL, and the record is out of date. The rank is then reported as computing, even if the
+    record says that it is waiting.
+    """
+    if (
+        progress is None
+        or not progress.watchdog
+        or progress.phase is StepPhase.LEAVING
+        or silent_s < SILENT_S
+    ):
+        return progress
+    return msgspec.structs.replace(progress, phase=StepPhase.COMPUTE, pending=0, blocked=False)
 
 
 def _ends(pid: int) -> bool:

@@ -26,7 +26,8 @@ def pid_space() -> str:
 def _stat(folder: Path | str) -> list[str]:
     """Return the `stat` fields of a process or thread from the state onward, or [] if it is gone."""
     try:
-        return Path(folder, "stat").read_text().rpartition(")")[2].split()
+        with open(f"{folder}/stat", "rb", buffering=0) as file:
+            return file.read(4096).rpartition(b")")[2].decode().split()
     except OSError:
         return []
 

@@ -61,7 +61,7 @@ class RobustMutex:
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for the holder to exit, and return True if it did.
 
-        The GIL is released during the wait. If the mutex has no holder, the method sleeps for `timeout`.
+        The GIL is released during the wait. If the mutex has no holder, the method sleeps briefly.
         """
         try:
             has_ended = self._lock(timeout)
@@ -69,7 +69,7 @@ class RobustMutex:
             return False
         _check(_C.pthread_mutex_unlock(self._here))
         if not has_ended:
-            time.sleep(timeout)
+            time.sleep(min(timeout, 0.5))
         return has_ended
 
     def _lock(self, timeout: float) -> bool:

@@ -58,7 +58,8 @@ class AddressMonitor:
             is_lost = not all(map(is_assigned, self._own))
             # Loopback is also the fallback for a host that had no route to etcd at startup.
             is_fallback = not self._rule.bind and is_loopback(self._address.advertise)
-            if is_lost or is_fallback or (period % _SEARCH_EVERY == 0 and self._waits()):
+            is_due = period % _SEARCH_EVERY == 0
+            if is_lost or (is_fallback and is_due) or (self._waits() and (is_fallback or is_due)):
                 self._search()
 
     def _search(self) -> None:

@@ -171,7 +171,7 @@ class Feature:
         """Act before a validation that an adapter reports or one of its batches, outside any forward pass."""
 
     def on_tick(self) -> None:
-        """Check something on the watchdog's thread, about 20 times per second. This must not block."""
+        """Check something on the watchdog's thread, at least five times per second. This must not block."""
 
     def before_exit(self, *, ended: bool) -> None:
         """Act before an orderly exit, while the state is intact. `ended` means that training is complete."""

@@ -52,6 +52,8 @@ class Notice(Feature):
         discard_unread_output()
         self._heard_at = min(self._heard_at, time.monotonic())
         self._signal = self._signal or name
+        self._step.has_notice = True
+        self._step.quorums.mailbox.wake()
         told = read_deadline(self._pipe)
         if told.at <= self._heard_at or not (self._length_s or told.is_promised or told.answer_s):
             self.leave()

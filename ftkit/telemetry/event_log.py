@@ -231,6 +231,7 @@ class LogWriter:
         self._open_folder, self._limit = open_folder, limit
         self._pending: list[Event] = []
         self._closed = threading.Event()
+        self._has_news = threading.Event()
         self._untidy_bytes = 0
         """What this writer has added since it has last tidied. A small file counts for more than its size."""
         self._thread = threading.Thread(target=self._run, name="keeper log", daemon=True)
@@ -245,6 +246,7 @@ class LogWriter:
         for event in events:
             if (room := _MOST_PENDING - len(self._pending)) >= 0:
                 self._pending.append(event if room else Event(time=event.time, kind="trimmed"))
+                self._has_news.set()
 
     def tidy_soon(self) -> None:
         """Tidy the folder after the next write. Otherwise only a writer of many events does so."""
@@ -253,6 +255,7 @@ class LogWriter:
     def close(self, timeout_s: float) -> None:
         """Try once more to write the waiting events, and wait for at most `timeout_s`."""
         self._closed.set()
+        self._has_news.set()
         if self._thread.is_alive():
             self._thread.join(timeout_s)
             if self._pending:
@@ -269,6 +272,9 @@ class LogWriter:
             self._open_folder()
         is_last = is_retry = False
         while not is_last:
+            self._has_news.clear()
+            if not (self._pending or self._closed.is_set()):
+                self._has_news.wait()
             is_last = self._closed.wait(_GATHER_S)
             try:
                 while self._pending:

@@ -37,7 +37,7 @@ TODAY = 1.8e9
 
 RUN = Run(id="simulated")
 
-CHECK_S = 0.1
+CHECK_S = 0.25
 
 SILENCE_S = 1.0
 """The number of seconds without contact with etcd after which the keeper's view is stale."""

@@ -7,15 +7,18 @@ newest message of each kind and makes no decisions.
 from __future__ import annotations
 
 import math
+import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from ftkit import errors
 from ftkit.core import events as ev
 from ftkit.core.model import newest_quorums
 from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
+from transport import net
 
 QUIET_S = 1.5
 """If no heartbeat arrives for this many seconds, this process assumes that it was suspended.
@@ -37,6 +40,7 @@ class Mailbox:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
+        self._bell: socket.socket | None = None
         self.offer: ev.Offer | None = None
         self.offered = 0
         """The highest quorum id that the keeper has announced to this rank.
@@ -87,6 +91,7 @@ class Mailbox:
             elif isinstance(message, ev.Suspects):
                 found = (message.names, time.monotonic())
                 self._suspects = newest_quorums({**self._suspects, message.quorum_id: found})
+                self._ring()
             elif isinstance(message, ev.Waiting):
                 self.waiting = message.reason
             elif isinstance(message, ev.Leave):
@@ -142,7 +147,25 @@ class Mailbox:
     def wake(self) -> None:
         """Wake the waiting threads so that they recheck their conditions, for example after a signal."""
         with self._changed:
+            self._ring()
             self._changed.notify_all()
+
+    def open_bell(self) -> socket.socket:
+        """Return a socket that becomes readable with each suspect and each `wake`. The caller closes it."""
+        self._bell, heard = socket.socketpair()
+        return heard
+
+    def close_bell(self) -> None:
+        """Make that socket readable for good."""
+        with self._changed:
+            if self._bell is not None:
+                net.shut_down(self._bell)  # A forked child may hold a copy.
+                self._bell.close()
+
+    def _ring(self) -> None:
+        if self._bell is not None:
+            with suppress(OSError):  # The bell is full or closed.
+                self._bell.send(b"!", socket.MSG_DONTWAIT)
 
     def wait(self, until: Callable[[], object], timeout_s: float | None = None) -> None:
         """Wait until `until()` is true, for at most `timeout_s` seconds.

@@ -42,7 +42,8 @@ For an average, the function scales the tensor first. It returns None if there a
 
 Gate = Callable[[Callable[[], bool]], bool]
 
-_LOOK_S = timedelta(seconds=0.02)
+_LOOK_S, _ALONE_S = timedelta(seconds=0.02), timedelta(seconds=10)
+"""How often a wait looks up while other collectives may fail, and while there is none."""
 
 _SAMPLE = 1024
 """How many elements of a gradient bucket are checked for infinity and NaN.
@@ -556,7 +557,7 @@ def _wait(work: Work, others: list[Work]) -> None:
     """
     while True:
         try:
-            work.wait(_LOOK_S)
+            work.wait(_LOOK_S if len(others) > 1 or in_stream_order(work) else _ALONE_S)
             return
         except GroupError:
             if work.is_completed():

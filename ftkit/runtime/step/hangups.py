@@ -31,7 +31,7 @@ class Hangups:
         self._refused: tuple[int, tuple[str, ...]] = (0, ())
         """The quorum of the last probe, and the members that have refused it."""
 
-    def look(self) -> None:
+    def look(self, *, has_hangup: bool) -> None:
         """Probe a peer that has hung up, and abort if it is dead. The watchdog calls this regularly."""
         rank, connections, settings = self._step.rank, self._quorums.connections, self._quorums.settings
         quorum = rank.quorum
@@ -40,7 +40,8 @@ class Hangups:
         refused_in, dead = self._refused
         if dead and refused_in == quorum.id:
             self._step.abort(quorum.id, f"{', '.join(dead)} closed all connections")
-        closed, offer = connections.votes.hung_up(), self._quorums.offers.get(quorum.id)
+        closed = connections.votes.hung_up() if has_hangup else []
+        offer = self._quorums.offers.get(quorum.id)
         if not closed or offer is None or rank.quorum is not quorum or self._probed_in == quorum.id:
             return
         self._probed_in = quorum.id

@@ -84,6 +84,8 @@ class TrainingStep:
 
         The signal handler sets this attribute. The watchdog thread then starts the graceful exit.
         """
+        self.has_notice = False
+        """Whether a preemption notice has arrived, after which this replica may train on for a while."""
         self.stays_until = 0.0
         """The earliest time at which this replica may leave the job, on the monotonic clock.
 

@@ -2,6 +2,9 @@
 
 It checks for dead peers, expired etcd leases, a lost connection to etcd or to a peer, and stuck collectives.
 It only aborts the running operations. The training thread then does the recovery.
+
+Each look takes the GIL from the script, so the thread of a healthy rank sleeps until an event wakes it: a
+signal, a suspect, or a peer that hangs up. Only the time limits need a timer.
 """
 
 from __future__ import annotations
@@ -22,8 +25,12 @@ from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
 
-CALM_S = 0.05
+CALM_S = 0.2
+"""The longest sleep while the rank is healthy. A time limit is noticed at most this much later."""
+BRISK_S = 0.05
+"""The sleep while the rank leaves, changes its quorum, or has waited for a long time."""
 ALERT_S = 0.02
+"""The sleep while a peer may be dead."""
 
 PARTED_S = 0.3
 """After how many seconds of waiting the watchdog checks for mismatched collectives.
@@ -59,6 +66,9 @@ class Watchdog:
         self._patience_s = patience_s(step.quorums.settings)
         self._has_warned = False
         """Whether the warning about replicas that run different code has been logged."""
+        self._has_hangup = False
+        self._waited_s = 0.0
+        self._bell = self._mailbox.open_bell()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ftkit-watchdog", daemon=True)
         self._thread.start()
@@ -66,18 +76,35 @@ class Watchdog:
     def close(self) -> None:
         """Stop the thread."""
         self._stop.set()
+        self._mailbox.close_bell()
         self._thread.join()
+        self._bell.close()
+
+    def _sleep(self) -> bool:
+        """Wait until there may be something to do. Return False if the thread must end."""
+        step, votes = self._step, self._step.quorums.connections.votes
+        is_leaving = step.signalled or step.has_notice or step.rank.leaving
+        is_changing = step.rank.error or self._has_hangup or not votes.configured
+        if self._suspects()[0]:
+            self._stop.wait(ALERT_S)
+        elif is_leaving or is_changing or self._waited_s >= self._patience_s / 2:
+            self._stop.wait(BRISK_S)
+        else:
+            self._has_hangup = bool(votes.hung_up(min(CALM_S, self._patience_s / 8), self._bell))
+            return not self._stop.is_set()
+        self._has_hangup = bool(votes.hung_up())
+        return not self._stop.is_set()
 
     def _run(self) -> None:
         self._step.quorums.progress.watched_by(threading.get_native_id())
-        while not self._stop.wait(ALERT_S if self._suspects()[0] else CALM_S):
+        while self._sleep():
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
             self._step.quorums.features.call(Feature.on_tick)
             self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
-            self._hangups.look()
+            self._hangups.look(has_hangup=self._has_hangup)
             self._check(self._partitions.look)
             self._check(self._stalled_suspect)
             self._check(self._out_of_step)
@@ -103,7 +130,7 @@ class Watchdog:
         The keeper reads the report. Without it, a rank that is only waiting would look hung.
         """
         waiting = self._waits.read()
-        waited_s = time.monotonic() - waiting.since
+        self._waited_s = waited_s = time.monotonic() - waiting.since
         is_blocked = waited_s >= min(BLOCKED_S, self._patience_s / 4)
         self._step.quorums.progress.pending(waiting.num_operations, blocked=is_blocked)
         # A rendezvous or a heal may be slow although no script is, and rounds have their own retries.
