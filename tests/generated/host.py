@@ -454,7 +454,7 @@ def _flatten(value: object, name: str):
 
 
 def main() -> None:
-    order = json.loads(sys.argv[1])
+    order = json.loads(sys.argv.pop())  # The arguments that remain describe the experiment.
     os.chdir(order["folder"])
     alarms.mark()
     # gloo's I/O thread spins if it preempts the script, which wastes most of a busy machine's time.
