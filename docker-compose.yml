@@ -15,7 +15,16 @@
 #   docker compose down -v                 # also delete the checkpoints and etcd's data
 #
 # The dashboard is at http://127.0.0.1:8275. Every FTKIT_ setting in your shell or in .env reaches the containers, except
-# FTKIT_REPLICA_ID, which must differ between them.
+# FTKIT_REPLICA_ID, which must differ between them. STEPS sets the number of steps, and STEP_TIME the minimum seconds per step.
+#
+# Keep --no-recreate when you add replicas, because Compose may otherwise replace all containers at once. Docker cannot tell
+# exit codes apart, so it restarts a failed trainer at most 20 times in all. `up -d` starts it again.
+#
+# The file also works with docker-compose on podman 4.3, with three differences:
+# * Every `up` recreates the running containers. Use `start` or `up --no-recreate`.
+# * After a container has stopped, DNS may fail in the others for half a minute or more. Training continues, but
+#   `exec ... ftkit status` can fail. Use `run --rm ftkit status` instead.
+# * Without systemd, health checks do not run, so `up` waits forever. Run `podman healthcheck run NAME` for each etcd container.
 
 name: ftkit
 

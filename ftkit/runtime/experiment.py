@@ -1,4 +1,13 @@
-"""Describe what this process has been asked to train, for a comparison with a job or a checkpoint."""
+"""Describe what this process has been asked to train, for a comparison with a job or a checkpoint.
+
+The description holds the optimizers' hyperparameters, and hashes of the following:
+
+* Each argument, except those whose flag names a secret.
+* The script, and each Python, YAML, TOML, JSON or similar file that an argument names. Of a file over 1 MiB,
+  only the size and the first MiB count. A file that cannot be read within 5 s is left out.
+* Each variable whose name occurs in those files, except secrets and variables such as `RANK`, which say
+  where a process runs.
+"""
 
 from __future__ import annotations
 

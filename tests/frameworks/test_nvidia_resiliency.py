@@ -78,10 +78,8 @@ def launcher(script: Path, flags: str, **variables: str) -> Iterator[tuple[subpr
 def test_a_replica_that_hangs_is_killed_and_comes_back_while_the_other_waits_unharmed(
     extension: str, etcd_url: str, job: str, tmp_path: Path, flags: str, reason: str
 ) -> None:
-    """The script is the page's. Both end with the same weights, though one began twice."""
-    (snippet,) = re.findall(
-        r"^```python\n(.*?)^```", (ROOT / "docs/nvidia-resiliency.md").read_text(), re.S | re.M
-    )
+    """The script is the example. Both end with the same weights, though one began twice."""
+    snippet = (ROOT / "examples/nvidia_resiliency.py").read_text()
     for old, new in (
         ("steps(1000)", "steps(20)"),
         ("        loss = model(", "        hang()\n        loss = model("),
