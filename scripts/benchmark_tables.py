@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 
@@ -55,9 +56,13 @@ def _of_trace(system: str) -> Callable[[Any], Any]:
 
     def pick(results: Any) -> Any:
         row, floor_s = _where("rows", "system", system)(results), results["floor_spread_s"][0]
-        lost_s, of_torchft = row["lost_s"] - floor_s, _where("rows", "system", "torchft")(results)["lost_s"]
-        ratio = lost_s / (of_torchft - floor_s)
-        return {**row, "lost_s": lost_s, "ratio": ratio, "total_s": row["total_s"] - floor_s}
+        peer = _where("rows", "system", "torchft")(results)
+        lost_s, total_s = row["lost_s"] - floor_s, row["total_s"] - floor_s
+        ratios = {
+            "ratio": lost_s / (peer["lost_s"] - floor_s),
+            "total_ratio": total_s / (peer["total_s"] - floor_s),
+        }
+        return {**row, **ratios, "lost_s": lost_s, "total_s": total_s}
 
     return pick
 
@@ -68,6 +73,7 @@ def _ranged(name: str, digits: int = 2) -> str:
 
 
 _GOODPUT = "ftkit bench goodput --return-after 0"
+_KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
 TABLES = {
     "loss": Table(
@@ -93,14 +99,16 @@ TABLES = {
     ),
     "trace": Table(
         "ftkit bench goodput --trace build/piece.csv --systems ftkit,torchft --failure kill --trials 1 "
-        "--undisturbed 2",
+        "--undisturbed 12",
         "System",
         {
             "Loss, s": "{lost_s:,.0f}",
             "Over torchft's": "{ratio:.2f}",
             "Usual step with 32 nodes, ms": "{step_ms:,}",
-            "Overhead, s": "{overhead_s:,.0f}",
+            "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
+            "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
             "Total, s": "{total_s:,.0f}",
+            "Total over torchft's": "{total_ratio:.2f}",
         },
         {
             f"{case}/{system}": Row(system, flags, _of_trace(system))
@@ -109,19 +117,17 @@ TABLES = {
         },
     ),
     "kills": Table(
-        f"{_GOODPUT} --failure both --kills 4 --kill-every 60 --undisturbed 8 "
-        "--systems ftkit,torchft,torchrun",
+        f"{_GOODPUT} --failure both --kills 6 --kill-every 60 --undisturbed 8 --systems {','.join(_KILLED)}",
         "System",
         {
-            "Mean loss of a kill, s": "{lost_s:.2f} ({lost_spread_s[1]:.2f} to {lost_spread_s[2]:.2f})",
+            "Mean loss of a kill, s": "{lost_s:.2f}",
+            "A killed process, s": _ranged("process_lost_s"),
+            "A lost host, s": _ranged("host_lost_s"),
             "Pause, s": "{pause_s:.2f}",
             "Time until the victim trains, s": "{back_after_s:.1f}",
             "Throughput": "{share_percent:.1f}%",
         },
-        {
-            system: Row(system, pick=_where("rows", "system", system))
-            for system in ("ftkit", "torchft", "torchrun")
-        },
+        {system: Row(system, pick=_where("rows", "system", system)) for system in _KILLED},
     ),
     "group": Table(
         f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
@@ -145,15 +151,17 @@ TABLES = {
         },
     ),
     "models": Table(
-        "ftkit bench models",
+        "ftkit bench models --pairs 10",
         "System",
         {
             "DDP": "{ddp_step_ms:,} ms, {ddp_peak_mib:,} MiB",
             "Step": _ranged("step_over_ddp"),
+            "CPU time": _ranged("cpu_over_ddp"),
             "Memory": "{peak_over_ddp:.2f}",
             "Memory in joins": "{peak_in_joins_over_ddp:.2f}",
             "Kill": _ranged("kill_over_usual", 1),
             "Join": _ranged("join_over_usual", 1),
+            "Batches lost in a join": _ranged("join_lost_batches", 1),
             "Time to contribute, s": "{contributes_after_s[0]:.1f}",
         },
         {
@@ -199,12 +207,19 @@ TABLES = {
     "steady": Table(
         "ftkit bench",
         "Model",
-        {"Step with ftkit, ms": "{step_p50_ms:.1f}", "Ratio to torch": _ranged("ratio_spread")},
         {
-            "tiny": Row("One tiny layer", "steady"),
-            "medium": Row("16.8 MB of gradients", "steady --model medium"),
-            "sharded": Row("The same, sharded, against HSDP", "steady --nproc-per-group 2"),
-            "lightning": Row("Lightning, against its DDP strategy", "lightning --pairs 3"),
+            "Step, ms": "{step_p50_ms:.1f}",
+            "Over torch's": _ranged("ratio_interval"),
+            "A rank's CPU time, ms": "{step_cpu_ms:.1f}",
+            "That time over torch's": _ranged("cpu_ratio_interval"),
+        },
+        {
+            "tiny/ftkit": Row("One tiny layer", "steady --pairs 30"),
+            "tiny/torchft": Row("The same with torchft", "steady --pairs 30", itemgetter("torchft")),
+            "medium/ftkit": Row("16.8 MB of gradients", "steady --model medium"),
+            "medium/torchft": Row("The same with torchft", "steady --model medium", itemgetter("torchft")),
+            "sharded": Row("Those gradients sharded, against HSDP", "steady --nproc-per-group 2"),
+            "lightning": Row("Lightning, against its DDP strategy", "lightning --pairs 10"),
         },
     ),
     "transfer": Table(
@@ -301,6 +316,7 @@ TABLES = {
             "Death: requests": "{death_requests:,.0f}",
             "Death: bytes": "{death_bytes:,.0f}",
             "Death: CPU time of all groups, s": "{death_keeper_cpu_s:.1f}",
+            "Death: the proposer's CPU time, s": "{death_proposer_cpu_s:.2f}",
             "Death: time, s": "{death_p50_s:.2f}",
             "Join: time, s": "{join_s:.1f}",
         },

@@ -42,10 +42,11 @@ from torch.utils.data import DataLoader, DistributedSampler, Subset
 import ftkit
 from ftkit.etcd.embedded import Embedded
 from ftkit.lab.bench.comparison import trace
-from ftkit.lab.bench.comparison.replay import family_of, signal_all
+from ftkit.lab.bench.comparison.replay import signal_all
 from ftkit.lab.bench.figures import Row, as_text, exit_with_parent
 from ftkit.lab.bench.harness import scratch
 from ftkit.lab.job import PATIENCE_S
+from ftkit.lab.processes import family_of
 
 SYSTEMS = ("ddp", "undisturbed", "planned", "shrinking")
 WIDTH, LAYERS, CONTEXT = 64, 2, 32

@@ -52,6 +52,8 @@ TOLERANCE = 1.1
 """The tolerance on the allowed request rates, because the measurement is not aligned with keep-alives."""
 SLACK = 5
 """The number of members that the first quorum may lack. Growing one member at a time is not measured here."""
+PROPOSER = "trainer-00001"
+"""The member that proposes after each death, since the first one dies first. It has the last worker alone."""
 
 Row = dict[str, float]
 Counter = dict[str, float]
@@ -119,8 +121,9 @@ class Workers:
 
     def start(self, names: list[str]) -> None:
         """Start members, spread over the workers."""
-        for index in range(len(self.members)):
-            mine = names[index :: len(self.members)]
+        others, num = [name for name in names if name != PROPOSER], len(self.members) - 1
+        shares = [*(others[index::num] for index in range(num)), [PROPOSER] if PROPOSER in names else []]
+        for index, mine in enumerate(shares):
             self.members[index] += mine
             self.order(index, start=mine)
 
@@ -188,15 +191,15 @@ class Workers:
             if sum(self._held.values()) >= num:
                 return
 
-    def cpu(self) -> float:
-        """Return the processor seconds that all workers have used."""
+    def cpu(self) -> Counter:
+        """Return the processor seconds that all workers have used, and those of the proposer's worker."""
         self.order(cpu=1)
         used: dict[int, float] = {}
         for index, message in self.wait("cpu", 60.0):
             used[index] = message["cpu"]
             if len(used) == len(self._processes):
                 break
-        return sum(used.values())
+        return {"all": sum(used.values()), "proposer": used[len(used) - 1]}
 
     def close(self) -> None:
         """Kill all workers."""
@@ -219,7 +222,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
             "min_replicas": max(1, num - args.deaths - SLACK),
             "per_connection": args.per_connection,
         }
-        workers = Workers(max(2, math.ceil(num / args.per_process)), setup)
+        workers = Workers(1 + max(2, math.ceil(num / args.per_process)), setup)
         stack.callback(workers.close)
         began = time.monotonic()
         for first in range(0, num, WAVE):
@@ -250,7 +253,7 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     time.sleep(args.steady)
     seconds = time.monotonic() - began
     more = difference(figures(etcd), before)
-    keepers = workers.cpu() - cpu
+    keepers = difference(workers.cpu(), cpu)
     per_s = {name: value / seconds for name, value in more.items()}
     keep_alives, stats = per_s["requests LeaseKeepAlive"], per_s["requests Put"]
     others = requests(more) - more["requests LeaseKeepAlive"] - more["requests Put"]
@@ -262,7 +265,8 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
         "stats_of_allowed": stats / (num / STATS_S),
         "other_requests_per_s": others / seconds,
         "steady_etcd_cpu": per_s["cpu"],
-        "steady_keeper_cpu_per_member": keepers / seconds / num,
+        "steady_keeper_cpu_per_member": keepers["all"] / seconds / num,
+        "steady_proposer_cpu": keepers["proposer"] / seconds,
     }
 
 
@@ -270,6 +274,7 @@ def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     """Kill members one at a time, including the first quorum proposer, and measure each recovery."""
     times: list[float] = []
     costs: list[Counter] = []
+    idle_cpu = idle["steady_keeper_cpu_per_member"] * len(names)
     victims = [names[0], *names[len(names) // 2 :]][: args.deaths]
     for victim in victims:
         before, used, began = figures(etcd), workers.cpu(), time.monotonic()
@@ -278,14 +283,15 @@ def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
         _, known = workers.wait_together(120.0)
         say(f"  {victim}: {known - at:.3f} s")
         times.append(known - at)
-        used = workers.cpu() - used
+        used = difference(workers.cpu(), used)
         more, seconds = difference(figures(etcd), before), time.monotonic() - began
         costs.append(
             {
                 "death_requests": requests(more) - more["requests LeaseKeepAlive"] - more["requests Put"],
                 "death_bytes": more["bytes in"] + more["bytes out"] - seconds * idle["steady_bytes_per_s"],
                 "death_etcd_cpu_s": more["cpu"] - seconds * idle["steady_etcd_cpu"],
-                "death_keeper_cpu_s": used - seconds * idle["steady_keeper_cpu_per_member"] * len(names),
+                "death_keeper_cpu_s": used["all"] - seconds * idle_cpu,
+                "death_proposer_cpu_s": used["proposer"] - seconds * idle["steady_proposer_cpu"],
             }
         )
         time.sleep(1.0)

@@ -25,7 +25,7 @@ from ftkit.core import events as ev
 from ftkit.core.model import JobConfig, Policy, Quorum, Record
 from ftkit.core.rank import Phase, Rank
 from ftkit.etcd import channel
-from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.client import Etcd, EtcdSettings, stop_polling
 from ftkit.etcd.keys import JobKeys
 from ftkit.keeper.admission import Admission, own_config
 from ftkit.keeper.core_driver import CoreDriver
@@ -37,9 +37,9 @@ SWITCH_S = 1.0
 NICENESS = 10
 """The niceness of the workers. It gives priority to etcd, which would have its own host in production."""
 
-# gRPC wakes each waiting thread ten times a second to handle Ctrl-C. That is harmless for the few threads of
-# one keeper, but this process has thousands of threads and would do nothing else.
-channel.grpc._common.MAXIMUM_WAIT_TIMEOUT = 60.0
+# gRPC wakes each waiting thread ten times a second to handle Ctrl-C. This process has thousands of threads,
+# and would do nothing else.
+stop_polling()
 
 # For the same reason, `obey` raises the switch interval (`SWITCH_S`), because each thread that waits for the
 # GIL requests it 200 times a second. It also disables the garbage collector, which has little to scan in one

@@ -45,8 +45,16 @@ def test_a_kill_and_a_join_are_each_compared_with_the_step_of_both_replicas(kill
     assert models.evaluate(run_of((2.0, kill_s, join_s))) == {
         "kill_over_usual": [kill_s / 2] * 3,
         "join_over_usual": [join_s / 2] * 3,
+        "join_lost_batches": [join_s - 2] * 3,
         "contributes_after_s": [join_s] * 3,
     }
+
+
+def test_a_short_step_of_a_join_loses_more_if_the_joiner_adds_no_batch_to_it():
+    """The joiner adds zeros to a step of 1.8 usual ones, in which two replicas could train 3.6 batches."""
+    steps = [(0.0, 1), (1.8, 1), (2.8, 2)]
+    commits = [Commit(monotonic=at, step=n, batches=batches) for n, (at, batches) in enumerate(steps)]
+    assert models._lost_batches(commits, 0.0, 2.8, 1.0) == pytest.approx(3.6 - 1)
 
 
 def test_a_machine_that_slows_down_between_two_kills_gives_the_same_ratios():

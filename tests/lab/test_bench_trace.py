@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from functools import partial
-from itertools import islice, pairwise
+from itertools import accumulate, islice, pairwise
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -148,6 +148,19 @@ def test_the_total_shows_slow_usual_steps_that_the_loss_excludes(step_s, overhea
     """A system could otherwise move its cost into every step. The skipped quiet time counts too."""
     row, _ = evaluate(steps(-1 - step_s, 0, 21, 4, step_s), Life(began_at=-9))
     assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (0, overhead_s, overhead_s)
+
+
+def test_the_total_counts_steps_that_are_a_little_longer_and_says_how_exact_it_is():
+    """Every third step takes 1.3 s instead of 1 s. A median would show no overhead."""
+
+    def row_of(number):
+        ends = accumulate([1.0, 1.0, 1.3] * number, initial=0.0)
+        commits = [steps(at - 1, step, 1, 4)[0] for step, at in enumerate(ends)]
+        return evaluate(commits, Life(began_at=-9))[0]
+
+    few, many = row_of(6), row_of(96)
+    assert many["overhead_s"] == pytest.approx(4000 * (1 - 1 / 1.1), rel=0.02)
+    assert 0 < many["overhead_margin_s"] < few["overhead_margin_s"] / 3
 
 
 def test_lost_time_is_not_counted_again_as_overhead():
@@ -304,4 +317,5 @@ def test_ftkit_trains_each_sample_once_through_bursts_and_total_losses(tmp_path)
     )
     (row,) = found["rows"]
     assert (found["changes"], row["samples_lost_or_repeated"]) == (4, 0)
+    assert 0 < row["step_cpu_ms"] < row["step_ms"]
     assert row["samples"] > 0 < min(row["lost_s"], row["lost_with_notices_s"], *found["floor_spread_s"])

@@ -11,7 +11,9 @@ import pytest
 
 from ftkit.cli.main import build_parser
 
-STEADY = {"step_p50_ms": 12.34, "ratio_p50": 0.95, "ratio_spread": [0.95, 0.9, 1.1]}
+STEADY = {"step_p50_ms": 12.34, "ratio_interval": [0.95, 0.9, 1.1]}
+STEADY |= {"step_cpu_ms": 5.0, "cpu_ratio_interval": [1, 1, 1]}
+STEADY |= {"torchft": {**STEADY}}
 
 
 @pytest.fixture
@@ -26,6 +28,7 @@ def test_the_page_has_every_table_with_its_current_commands_and_names_what_it_ha
         text = script.block(page, name).strip("\n")
         rows = [line[2:-2].split(" | ")[1:] for line in text.splitlines() if line.startswith("| ")][2:]
         caption = text.splitlines()[-1]
+        assert {len(row) for row in rows} == {len(table.columns)}
         assert text == script.render(table, dict(zip(table.rows, rows, strict=True)), caption)
         assert re.match(r"Measured on .* with ftkit \d", caption)
 
@@ -39,7 +42,7 @@ def test_every_section_of_the_page_has_figures(script):
 
 def test_a_table_without_figures_shows_each_of_its_commands_once(script):
     assert script.render(script.TABLES["models"], {}, "").splitlines() == [
-        f"    ftkit bench models --model {model}" for model in ("distilgpt2", "lora", "moe")
+        f"    ftkit bench models --pairs 10 --model {model}" for model in ("distilgpt2", "lora", "moe")
     ]
 
 
@@ -71,20 +74,20 @@ def measure(script, monkeypatch, tmp_path):
 
 def test_a_table_keeps_its_figures_until_one_machine_has_measured_all_its_rows(script, measure):
     before = script.PAGE.read_text()
-    assert measure("steady/tiny,steady/medium --clear") == (0, 2)
+    assert measure("steady/tiny,steady/medium --clear") == (0, 4)
     assert measure("steady/sharded,steady/lightning", "another machine") == (0, 2)
     assert measure("steady", results={}) == (1, 2)
     assert script.PAGE.read_text() == before
     assert measure("steady") == (0, 2)
     after = script.PAGE.read_text()
     table = script.block(after, "steady")
-    assert table.count("| 12.3 | 0.95 (0.90 to 1.10) |") == 4
+    assert table.count("| 12.3 | 0.95 (0.90 to 1.10) |") == 6
     assert "Measured on one machine." in table
     assert after.replace(table, script.block(before, "steady")) == before
 
 
 def test_a_run_repeats_a_row_only_for_other_source_or_on_request(measure):
-    assert measure("steady") == (0, 4)
+    assert measure("steady") == (0, 6)
     assert measure("steady") == (0, 0)
-    assert measure("steady", source="edited") == (0, 4)
-    assert measure("steady --clear") == (0, 4)
+    assert measure("steady", source="edited") == (0, 6)
+    assert measure("steady --clear") == (0, 6)

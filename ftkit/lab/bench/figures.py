@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import multiprocessing
 import os
 import re
@@ -16,7 +17,7 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ftkit.dashboard.text import table
 from ftkit.groups.sockets import Descriptor, borrow, open_sockets
@@ -63,6 +64,35 @@ def spread(values: Sequence[float]) -> list[float]:
     return [median(values), round(min(values), 4), round(max(values), 4)]
 
 
+def interval(values: Sequence[float]) -> list[float]:
+    """Return the median and its confidence interval of 95%, which narrows with more values, unlike a range.
+
+    With up to eight values, the interval is their range.
+    """
+    outside = max(0, int((len(values) - 1.96 * math.sqrt(len(values))) / 2))
+    return spread(sorted(values)[outside : len(values) - outside])
+
+
+class Turn(NamedTuple):
+    """The usual step of a block of steps, and the CPU time of one rank in it, in milliseconds."""
+
+    step_ms: float
+    cpu_ms: float
+
+
+def compare_turns(plain: str, theirs: Sequence[Turn], ours: Sequence[Turn]) -> Row:
+    """Compare the steps and the CPU times of two jobs that have taken turns, like `compare`."""
+    pairs = [*zip(theirs, ours, strict=True)]
+    ratios = [own.cpu_ms / other.cpu_ms for other, own in pairs]
+    return {
+        **compare(plain, [(other.step_ms, own.step_ms) for other, own in pairs]),
+        f"{plain}_cpu_ms": median([turn.cpu_ms for turn in theirs]),
+        "step_cpu_ms": median([turn.cpu_ms for turn in ours]),
+        "cpu_ratio_p50": median(ratios),
+        "cpu_ratio_interval": interval(ratios),
+    }
+
+
 def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
     """Compute how much slower a step is with ftkit, both in milliseconds and as a ratio.
 
@@ -77,6 +107,7 @@ def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
         "overhead_spread_ms": spread(extra),
         "ratio_p50": median(ratio),
         "ratio_spread": spread(ratio),
+        "ratio_interval": interval(ratio),
     }
 
 

@@ -292,6 +292,10 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
         ),
         "lost_s": round(statistics.fmean(lost), 3),
         "lost_spread_s": spread(lost),
+        **{
+            f"{failure}_lost_s": spread([kill["lost_s"] for kill in kills if kill["failure"] == failure])
+            for failure in dict.fromkeys(planned.failure for planned in schedule.kills)
+        },
         "pause_s": median([kill["pause_s"] for kill in kills]),
         "back_after_s": None if None in backs else median(backs),
         "nats_per_byte": round(statistics.fmean(step.loss for step in timeline.steps[-10:]), 2),

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from ftkit.lab.bench.calls import call
-from ftkit.lab.bench.figures import Row, write_flags
+from ftkit.lab.bench.figures import Row, Turn, median, write_flags
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
+from ftkit.lab.processes import cpu_s
 
 Job = TypeVar("Job", bound=LocalJob)
 Call = Callable[..., list[Any]]
@@ -81,10 +82,15 @@ def on_call(
         yield job, partial(call, job.journal, range(groups * ranks), partial(job.wait_for, limit_s=limit_s))
 
 
-def take_turns(plain: Call, other: Call, pairs: int, *block: object) -> list[tuple[float, float]]:
-    """Let two jobs run `Trainer.block_ms` in turn, so that a drift of the machine's speed affects both.
+def take_turns(jobs: Sequence[Call], num: int, steps: int, *, is_logged: bool = False) -> list[list[Turn]]:
+    """Let jobs run blocks of steps in turn, so that a drift of the machine's speed affects all of them.
 
-    Return both times for each rank and each pair of blocks.
+    Return `num` turns for each job. The CPU time covers all threads of the trainers, and their keepers.
     """
-    turns = [(plain("block_ms", *block), other("block_ms", *block)) for _ in range(pairs)]
-    return [pair for turn in turns for pair in zip(*turn, strict=True)]
+    pids = [job("pid") for job in jobs]
+    turns: list[list[Turn]] = [[] for _ in jobs]
+    for job, own, found in num * [*zip(jobs, pids, turns, strict=True)]:
+        used_s = cpu_s(own)
+        step_ms = median(job("block_ms", steps, is_logged))
+        found.append(Turn(step_ms=step_ms, cpu_ms=1e3 * (cpu_s(own) - used_s) / len(own) / steps))
+    return turns

@@ -15,10 +15,11 @@ from itertools import pairwise
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.calls import RELEASED
+from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Job, Run, started
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule
 from ftkit.lab.bench.comparison.systems import describe
-from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory, reset_peaks, spread
+from ftkit.lab.bench.figures import Progress, Row, chosen, compare_turns, median, memory, reset_peaks, spread
 from ftkit.lab.bench.goodput import installed
 from ftkit.lab.bench.harness import Call, on_call, take_turns
 
@@ -72,11 +73,11 @@ def _measure_system(name: str, flags: Row, ddp: Call, args: Namespace, progress:
         job.call("block_ms", BLOCK)
         reset_peaks(pids)
         progress(f"taking {args.pairs} turns with DDP")
-        pairs_ms = take_turns(ddp, job.call, args.pairs, BLOCK, True)
-        if [commit.batches for commit in job.commits()] != [2] * BLOCK * len(pairs_ms):
-            raise FtkitError("the replicas did not commit all timed steps together; use an idle machine")
+        plain, own = take_turns([ddp, job.call], args.pairs, BLOCK, is_logged=True)
+        job.check_together(BLOCK * args.pairs)
+        found = compare_turns("ddp", plain, own)
         ddp_peak, peak = (memory("VmHWM", pid) for pid in pids)
-        step_s = median([own for _, own in pairs_ms]) / 1e3
+        step_s = found["step_p50_ms"] / 1e3
         job.journal.with_name(RELEASED).touch()
         calm_s = round(BLOCK * step_s, 1)
         # The victim stays away for two steps, so that its imports do not slow down the step of the kill.
@@ -84,8 +85,9 @@ def _measure_system(name: str, flags: Row, ddp: Call, args: Namespace, progress:
             replace(schedule, return_after_s=2 * step_s), calm_s, progress
         )
         return {
-            "ddp_step_ms": round(median([plain for plain, _ in pairs_ms])),
-            "step_over_ddp": spread([own / plain for plain, own in pairs_ms]),
+            "ddp_step_ms": round(found["ddp_p50_ms"]),
+            "step_over_ddp": found["ratio_interval"],
+            "cpu_over_ddp": found["cpu_ratio_interval"],
             "ddp_peak_mib": ddp_peak >> 20,
             "peak_over_ddp": round(peak / ddp_peak, 3),
             "peak_in_joins_over_ddp": round(memory("VmHWM", pids[1]) / ddp_peak, 3),
@@ -98,6 +100,8 @@ def evaluate(run: Run) -> Row:
 
     A kill lasts until the survivor's second step alone, and the join from then until the second step of
     both. The longest step of each is divided by the usual step of both replicas just before that kill.
+
+    That step favours a system whose joiner adds no batch to it, so a join's lost batches are counted too.
     """
     own = [commit for commit in run.commits if commit.replica == 0]
     if any(after.pid != before.pid or after.step != before.step + 1 for before, after in pairwise(own)):
@@ -123,7 +127,21 @@ def evaluate(run: Run) -> Row:
             {
                 "kill_over_usual": max(steps_s(killed_at, recovered_at)) / median(calm),
                 "join_over_usual": max(steps_s(recovered_at, calm_since)) / median(calm),
+                "join_lost_batches": _lost_batches(own, joiner[0].built_at, calm_since, median(calm)),
                 "contributes_after_s": joiner[0].monotonic - joiner[0].built_at,
             }
         )
     return {name: spread([trial[name] for trial in each]) for name in each[0]}
+
+
+def _lost_batches(steps: list[Commit], since: float, until: float, usual_s: float) -> float:
+    """Return how many batches both replicas could have trained between two times, less those of `steps`.
+
+    A survivor that is faster alone, because it has all the cores, gains nothing by that.
+    """
+    lost = 0.0
+    for before, step in pairwise(steps):
+        if since < step.monotonic <= until:
+            trained = step.batches * min(1.0, (step.monotonic - before.monotonic) / usual_s)
+            lost += max(0.0, 2 * (step.monotonic - max(since, before.monotonic)) / usual_s - trained)
+    return lost

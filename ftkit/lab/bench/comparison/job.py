@@ -176,6 +176,11 @@ class Job:
         """Return the steps that the trainers have logged so far."""
         return read_commits(self.journal)
 
+    def check_together(self, steps: int) -> None:
+        """Raise FtkitError unless the journal has `steps` steps, and all trainers took part in each."""
+        if [commit.batches for commit in self.commits()] != [self.size] * self.size * steps:
+            raise FtkitError("the replicas did not commit all timed steps together; use an idle machine")
+
     def _are_standbys_ready(self) -> bool:
         """Return whether every standby process is ready. A standby is ready once its keeper is running."""
         keepers = set(processes("cmdline", "ftkit.keeper"))

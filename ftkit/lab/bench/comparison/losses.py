@@ -6,7 +6,8 @@ steps. A step is calm if it and its two predecessors have used the same nodes, a
 steps lose nothing unless they stall, like the quiet time that the replay skips.
 
 The overhead is the part of the usual steps that is not the workload's sleep. It covers the whole trace, also
-the skipped time. The total is the loss and the overhead together.
+the skipped time. The total is the loss and the overhead together. A few calm steps stand for all that time,
+so the overhead has a margin of two standard errors.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -60,6 +62,13 @@ class Life:
     """The length of the node's whole notice in the trace."""
 
 
+class Rest(NamedTuple):
+    """A time without changes, and the CPU time that all processes of the nodes have used in it."""
+
+    seconds: float
+    cpu_s: float
+
+
 @dataclass(slots=True, kw_only=True)
 class Recording:
     """What a replay has observed. The times are values of `time.monotonic()`."""
@@ -69,6 +78,8 @@ class Recording:
     lives: dict[int, Life] = field(default_factory=dict)
     commits: list[Commit] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
+    rests: dict[int, list[Rest]] = field(default_factory=dict)
+    """The rests of each number of nodes."""
     sleep_s: float = 1.0
     """How long the workload sleeps in each step."""
     notice_s: float = 0.0
@@ -93,7 +104,8 @@ class Recording:
 
 def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list[Row]]:
     """Return the results of a replay, and those of each period. Losses are in seconds of one machine."""
-    steps, usual_s = useful(recording.commits), _usual_steps_s(recording)
+    steps, calm_s = useful(recording.commits), _calm_steps_s(recording)
+    usual_s = {size: statistics.fmean(times) for size, times in calm_s.items()}
     lost = [dict.fromkeys(CAUSES, 0.0) | {"floor": p.num_starting * p.seconds} for p in periods]
     for at, cause, seconds in (
         *_lost_in_steps(recording, steps, usual_s),
@@ -105,16 +117,27 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
         for period, own in zip(periods, lost, strict=True)
     ]
     total = _rounded({cause: sum(own[cause] for own in lost) for cause in CAUSES})
-    overhead_s = sum(
-        (available_s([period]) - sum(own.values()))
-        * (1 - recording.sleep_s / _usual_s(usual_s, len(period.nodes)))
-        for period, own in zip(periods, lost, strict=True)
-    )
+
+    def overhead_with(steps_s: dict[int, float]) -> float:
+        return sum(
+            (available_s([period]) - sum(own.values()))
+            * (1 - recording.sleep_s / _usual_s(steps_s, len(period.nodes)))
+            for period, own in zip(periods, lost, strict=True)
+        )
+
+    overhead_s, most = overhead_with(usual_s), max(usual_s)
+    errors_s = [
+        overhead_with(usual_s | {size: usual_s[size] + error_s}) - overhead_s
+        for size, error_s in _errors_s(calm_s).items()
+    ]
     samples = [sample for step in steps for sample in step.samples]
     row = {
-        "step_ms": round(1e3 * usual_s[max(usual_s)]),
+        "step_ms": round(1e3 * usual_s[most]),
+        "step_cpu_ms": _step_cpu_ms(recording.rests.get(most, []), usual_s[most] / most),
+        "calm_steps": sum(map(len, calm_s.values())),
         **total,
         "overhead_s": round(overhead_s, 2),
+        "overhead_margin_s": round(2 * math.hypot(*errors_s), 2) if errors_s else None,
         "total_s": round(total["lost_s"] + overhead_s, 2),
         "share_percent": round(100 - 100 * total["lost_s"] / available_s(periods), 3),
         "exits": recording.num_exits,
@@ -129,8 +152,12 @@ def _rounded(lost: dict[str, float]) -> Row:
     return {f"{name}_s": round(seconds, 2) for name, seconds in parts.items()}
 
 
-def _usual_steps_s(recording: Recording) -> dict[int, float]:
-    """Return the median calm step for each number of nodes, even if a later period has rolled it back."""
+def _calm_steps_s(recording: Recording) -> dict[int, list[float]]:
+    """Return the calm steps of each number of nodes, also those that a later period has rolled back.
+
+    Steps that stall are left out, because they count as a loss. The usual step is the mean of the others. A
+    median would hide the cost of a system whose steps are now and then a little longer.
+    """
     calm = defaultdict(list)
     for since, until in itertools.pairwise(recording.edges):
         steps = useful(commit for commit in recording.commits if since <= commit.monotonic <= until)
@@ -138,7 +165,24 @@ def _usual_steps_s(recording: Recording) -> dict[int, float]:
             calm[len(step.nodes)].append(seconds)
     if not calm:
         raise FtkitError("the job never trained three steps without a fault; use an idle machine")
-    return {size: statistics.median(calm[size]) for size in sorted(calm)}
+    limits_s = {size: STALL * statistics.median(calm[size]) for size in sorted(calm)}
+    return {size: [s for s in calm[size] if s < limit_s] for size, limit_s in limits_s.items()}
+
+
+def _errors_s(calm_s: dict[int, list[float]]) -> dict[int, float]:
+    """Return the standard error of each usual step, or nothing if no number of nodes has two calm steps.
+
+    A single step gets the largest deviation of the others.
+    """
+    known = {size: statistics.stdev(times) for size, times in calm_s.items() if len(times) > 1}
+    sizes = calm_s if known else ()
+    return {size: known.get(size, max(known.values())) / math.sqrt(len(calm_s[size])) for size in sizes}
+
+
+def _step_cpu_ms(rests: Sequence[Rest], per_node_s: float) -> float | None:
+    """Return one node's CPU time in a usual step. `per_node_s` is that step over the number of nodes."""
+    seconds = sum(rest.seconds for rest in rests)
+    return round(1e3 * per_node_s * sum(rest.cpu_s for rest in rests) / seconds, 1) if seconds else None
 
 
 def _usual_s(usual_steps_s: dict[int, float], num_nodes: int) -> float:

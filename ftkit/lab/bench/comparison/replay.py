@@ -1,7 +1,8 @@
 """Replay a trace against one system: fork each new node, and take each preempted node away.
 
 The replay skips quiet time: a period ends as soon as all its nodes have trained a few steps together, and
-have had time to save. It also skips a new node's start, and the rest of a notice after the node has left.
+have had time to save. Only the first periods with each number of nodes last longer, to measure its usual
+step. The replay also skips a new node's start, and the rest of a notice after the node has left.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from ftkit.lab.bench import calls
 from ftkit.lab.bench.comparison import forks
 from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.job import Job
-from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, Life, Recording, Span
+from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, Life, Recording, Rest, Span
 from ftkit.lab.bench.comparison.trace import NOTICE_S, START_S, Node, Period
 from ftkit.lab.bench.comparison.trace_systems import TraceSystem
 from ftkit.lab.bench.figures import Progress, Row
 from ftkit.lab.faults.silence import drop_packets
-from ftkit.lab.processes import children_of
+from ftkit.lab.processes import cpu_s, family_of
 
 
 class Replay:
@@ -54,12 +55,12 @@ class Replay:
     def run(
         self, periods: Sequence[Period], undisturbed_s: float, seed: int, progress: Progress
     ) -> Recording:
-        """Replay all periods, and return what the nodes have logged."""
+        """Replay all periods, with `undisturbed_s` for each number of nodes, and return their logs."""
         edges, dice = self._recording.edges, random.Random(seed)
         self._start(periods[0].nodes)
         self._job.wait(partial(self._has_recovered, math.inf), "all nodes to train together")
         edges.append(time.monotonic())
-        time.sleep(undisturbed_s + self._rest_s(dice))
+        self._rest(undisturbed_s, math.inf, dice)
         for number, period in enumerate(periods[1:], 1):
             edges.append(time.monotonic())
             if period.nodes != self._pids.keys():
@@ -67,7 +68,7 @@ class Replay:
             end = time.monotonic() + period.seconds
             if not self._has_recovered(end):
                 self._job.wait(partial(self._has_recovered, end), "all nodes to train together")
-                time.sleep(max(0.0, min(self._rest_s(dice), end - time.monotonic())))
+                self._rest(undisturbed_s, end, dice)
                 took_s = time.monotonic() - edges[-1]
                 progress(f"period {number} of {len(periods) - 1}: {len(period.nodes)} nodes, {took_s:.1f} s")
         self._read_journal()
@@ -76,9 +77,14 @@ class Replay:
         self._recording.spans = [msgspec.json.decode(line, type=Span) for line in lines]
         return self._recording
 
-    def _rest_s(self, dice: random.Random) -> float:
-        """Return the time until the next change, which hits a random moment between two steps or saves."""
-        return self._system.lag_s + dice.random() * self._system.cycle_s
+    def _rest(self, undisturbed_s: float, end: float, dice: random.Random) -> None:
+        """Measure the CPU time until the next change, which hits a random moment between steps or saves."""
+        rests = self._recording.rests.setdefault(len(self._pids), [])
+        missing_s = max(0.0, undisturbed_s - sum(rest.seconds for rest in rests))
+        rest_s = missing_s + self._system.lag_s + dice.random() * self._system.cycle_s
+        since, used_s = time.monotonic(), cpu_s(self._pids.values())
+        time.sleep(max(0.0, min(rest_s, end - since)))
+        rests.append(Rest(seconds=time.monotonic() - since, cpu_s=cpu_s(self._pids.values()) - used_s))
 
     def _change(self, period: Period) -> None:
         if self._failure == "notice":
@@ -150,11 +156,6 @@ class Replay:
             raise FtkitError(f"node {exited[0].number} has exited before the first step: {output}")
         self._recording.num_exits += len(exited)
         self._start(exited)
-
-
-def family_of(pid: int) -> list[int]:
-    """Return a process and all its descendants."""
-    return [pid, *(member for child in children_of(pid) for member in family_of(child))]
 
 
 def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
