@@ -168,6 +168,24 @@ def test_the_attribute_that_a_joiner_lacks_is_named_under_lightning(check, mista
     assert re.search(result, output), output
 
 
+PLANNED = {
+    "": r"one for all +ok.*the rates, gradients and final weights",
+    "live-size": r"one for all +FAILED  step 0: the gradient differs.*fix: .*planned_world_size",
+    "no-parts": r"planned batch +FAILED .*ftkit\.parts.*fix: .*--groups 1",
+    "clips-in-part": r"planned batch +FAILED .*only backward\(\) may change the gradients",
+}
+
+
+@pytest.mark.parametrize(
+    "mistake", [pytest.param(name, marks=slow if name == "live-size" else extended) for name in PLANNED]
+)
+def test_one_replica_stands_in_for_all_under_a_planned_batch(check, mistake):
+    code, output = check("--", Path(SCRIPT).with_name("ported_planned.py"), mistake)
+    assert code == bool(mistake), output
+    assert re.search(PLANNED[mistake], output, re.DOTALL), output
+    assert output.count(" FAILED  ") == bool(mistake), output
+
+
 LOOP_MISTAKES = {
     "validated prepared-validation": "undisturbed .* a pass without training.*validation loader unprepared",
     "validated first-writers-log": "absent replica +FAILED .* has not continued log.txt.*become the writer",

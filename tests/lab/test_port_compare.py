@@ -86,6 +86,23 @@ def lose(base, run, name="count", value=lambda s: s):
     return base, run
 
 
+@pytest.mark.parametrize(
+    ("errors", "length", "expected"),
+    [
+        (lambda s: 1e-6, 20, "COMPARED"),
+        (lambda s: 1e-3, 20, "FAILED"),
+        (lambda s: 0.9 * (s == 19), 20, "FAILED"),
+        (lambda s: 1e-3 * (s > 15), 20, "INCONCLUSIVE"),
+        (lambda s: 0, 19, "FAILED"),
+    ],
+    ids=["rounding", "early", "sudden and late", "small and late", "a step short"],
+)
+def test_a_stand_in_is_ok_only_if_it_has_the_planned_replicas_gradients(errors, length, expected):
+    planned = make(Kind.PLANNED, trained=lambda s: {GRADIENTS: tensor(), WEIGHTS: tensor()})
+    run = make(Kind.STAND_IN, length, trained=lambda s: {GRADIENTS: tensor(errors(s)), WEIGHTS: tensor()})
+    assert judge(planned, run)[0].verdict.name == expected
+
+
 def test_the_early_fault_is_at_the_first_top_of_the_loop_after_two_steps():
     assert choose_early_fault(make()).step == 2
     assert (

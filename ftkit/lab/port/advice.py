@@ -60,6 +60,10 @@ OWN_BATCH = (
     "count from outside the batch into its pass, base no decision on the training loss, and take the world "
     "size from {manager}.planned_world_size"
 )
+NEVER_LACKS = (
+    "follow the error's advice; or, if min_replicas is the planned number, check with --groups 1, because "
+    "the check otherwise removes replicas"
+)
 PLANNED = "set planned_epochs=True"
 WORLD_SIZE = "take the world size from {manager}.planned_world_size"
 LENGTH = "take len(loader) from the prepared loader"

@@ -33,6 +33,7 @@ _MISFIT = re.compile(r"AssertionError|size of (the )?tensor|shape mismatch|inval
 _CRASHES = {
     r"variable (RANK|WORLD_SIZE)|group has not been init|KeyError: '\w*(RANK|WORLD_SIZE)": advice.UNPORTED,
     r"OutOfMemoryError": advice.MEMORY,
+    r"with planned_batch, a rank may have to|that may lack a replica": advice.NEVER_LACKS,
 }
 
 

@@ -48,7 +48,7 @@ _VARIABLES = {
 _NO_KERNEL = re.compile("not have a deterministic implementation|use_deterministic_algorithms")
 _EXPECTED = re.compile(
     "resumed at step|still waiting|the checkpoint was written at|the script's setup has waited"
-    "|.* also compute the batches of the others|.*starts? (the job )?with"
+    "|.* also compute the batches of the others"
 )
 """The warnings that the check's own faults cause."""
 
