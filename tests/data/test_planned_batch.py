@@ -225,6 +225,19 @@ def test_each_batch_and_each_pass_over_it_draw_other_numbers(replicas):
     assert len(set(drawn)) == len(drawn) == 2 * 12 * 2 * 3
 
 
+def test_the_jobs_seed_is_the_scripts_whichever_replica_has_called_seed_first(etcd_url, job, fork_server):
+    def run(replica_id, base):
+        place = {"etcd": etcd_url, "job": f"{job}-{replica_id}-{base}", "replica_id": replica_id}
+        with ftkit.Manager(handle_sigterm=False, **place, **THREE) as manager:
+            net = network(nn.Dropout(0.5))
+            manager.seed(base)
+            return train(manager, net, DataLoader(Augmented(), 4, shuffle=True))
+
+    expected = run("a", 1)
+    assert_equal(run("b", 1), expected)
+    assert not torch.allclose(run("a", 2)["0.weight"], expected["0.weight"])
+
+
 def _then(action):
     def body(model, optimizer, batch):
         loss_of(model, batch).backward()

@@ -26,6 +26,7 @@ LOOPS = {
     "plain state": {"ema": True, "values": ("large tensor",)},
     "plain batchnorm": {"buffers": "batchnorm"},
     "plain copies": {"ranks": 2, "samples": 288},
+    **{f"{front} planned": {"front": front, "planned_batch": True} for front in FRONTS},
 }
 
 
