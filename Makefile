@@ -16,6 +16,7 @@
 #   make chaos         inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
 #   make soak          inject a fault every few seconds for MINUTES=30, chosen by SEED
 #   make generated     compare all pairs of features and 2,000 seeds with plain torch, and score the port check; takes hours
+#                      (its pieces are generated-points, generated-seeds, generated-ports and generated-pairs)
 #
 # Other versions and devices, each in a separate environment:
 #   make quick-with    run the tests of `make quick` with TORCH=2.15.0 and no other pin
@@ -125,13 +126,26 @@ chaos: $(STAMP)
 soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
-generated: JOURNALS = build/results/generated-$(shell $(BIN)/python -m tests.results)
-generated: $(STAMP)
+SEARCHES := generated-points generated-seeds generated-ports generated-pairs
+.PHONY: $(SEARCHES)
+generated: $(SEARCHES)
+$(SEARCHES): JOURNALS = build/results/generated-$(shell $(BIN)/python -m tests.results)
+
+generated-points: $(STAMP)
 	@mkdir -p $(JOURNALS)
 	@$(BIN)/python scripts/fault_points.py --start $(SEED) --sample 40 --total 20000 --journal $(JOURNALS)/points.jsonl
+
+generated-seeds: $(STAMP)
+	@mkdir -p $(JOURNALS)
 	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
+
+generated-ports: $(STAMP)
+	@mkdir -p $(JOURNALS)
 	@$(BIN)/python scripts/wrong_ports.py --output $(JOURNALS)/ports
-	@$(BIN)/python scripts/generate.py --pairs --journal $(JOURNALS)/pairs.jsonl $(ARGS)
+
+generated-pairs: $(STAMP)
+	@mkdir -p $(JOURNALS)
+	@$(BIN)/python scripts/generate.py --pairs --start $(SEED) --journal $(JOURNALS)/pairs.jsonl $(ARGS)
 	@$(BIN)/python scripts/generate.py --pairs --planned-batch --start $(SEED) --journal $(JOURNALS)/planned.jsonl $(ARGS)
 	@$(BIN)/python scripts/generate.py --pairs --local --start $(SEED) --journal $(JOURNALS)/local.jsonl $(ARGS)
 

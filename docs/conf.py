@@ -91,6 +91,8 @@ changelog/0.1.0
 :caption: Development
 :hidden:
 CONTRIBUTING
+TESTING
+RELEASING
 ARCHITECTURE
 docs/internals/step
 docs/internals/membership

@@ -3,6 +3,8 @@
 `--results FILE` appends one line of JSON for each test. With `--resume`, the tests that have passed on the
 same code are left out, and the summary gives the total of all pieces. A run in which nothing is left to do
 succeeds. An edit of any file that git does not ignore, or another version of a package, starts a new total.
+
+`--piece K/N` runs only the K-th of N pieces, so that N machines can divide a tier.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import subprocess
 import sys
 import sysconfig
 import time
+import zlib
 from collections import Counter
 from pathlib import Path
 
@@ -29,6 +32,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--resume", action="store_true", help="leave out the tests that have passed in --results"
     )
+    parser.addoption("--piece", type=_piece, default=(1, 1), help="run only the piece K/N of the tests")
+
+
+def _piece(text: str) -> tuple[int, int]:
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise ValueError(text)
+    return number, count
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    number, count = config.option.piece
+    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % count == number - 1]
 
 
 def pytest_configure(config: pytest.Config) -> None:

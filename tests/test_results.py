@@ -1,11 +1,13 @@
 """A run in pieces gives the verdict of a whole run, and never counts a result of other code."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests import results, times
 
@@ -74,3 +76,23 @@ def test_the_stored_times_add_up_the_latest_passes_of_a_function():
     ]
     records = [dict(zip(("test", "outcome", "wall_s", "cpu_s"), row, strict=True)) for row in rows]
     assert times.table(records).splitlines()[1:] == ["5.0\t2.0\t2\ta"]
+
+
+@pytest.mark.slow
+def test_the_weekly_workflow_runs_each_long_target_and_each_test_in_one_piece(tmp_path):
+    root = Path(__file__).parents[1]
+    calls = yaml.safe_load((root / ".github/workflows/long.yml").read_text())["jobs"]["piece"]["strategy"]
+    calls = [call.split() for call in calls["matrix"]["make"]]
+    makefile = (root / "Makefile").read_text()
+    targets = re.findall(r"^#   make (\S+)", makefile.partition("# Long tests:")[2].partition("#\n")[0], re.M)
+    searches = re.search("SEARCHES := (.*)", makefile)[1].split()
+    assert {call[0] for call in calls} == {*targets, *searches, "emulated"} - {"generated"}
+
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "test_all.py").write_text("".join(f"def test_{number}(): pass\n" for number in range(40)))
+    path, env = tmp_path / "results.jsonl", os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    for _, argument in (call for call in calls if call[0] == "check-all"):
+        words = ["-p", "tests.results", f"--results={path}", argument.removeprefix("ARGS="), tmp_path]
+        subprocess.run([sys.executable, "-m", "pytest", *words], cwd=root, env=env, check=True)
+    tests = [record["test"] for record in results.read(path)]
+    assert len(tests) == len(set(tests)) == 40

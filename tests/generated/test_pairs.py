@@ -84,7 +84,7 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
         compile(render.port(spec), "port", "exec")
         code = compile(render.original(spec, replays=True), "original", "exec")
         assert not [name for name in code.co_names if "ftkit" in name.lower() or name == "manager"]
-    text = " ".join((Path(__file__).parents[2] / "CONTRIBUTING.md").read_text().split())
+    text = " ".join((Path(__file__).parents[2] / "TESTING.md").read_text().split())
     assert f"{len(pairs.FEATURES)} features make {len(pairs.PAIRS):,} pairs" in text
     assert f"{len(pairs.inexpressible())} cannot be expressed" in text
 

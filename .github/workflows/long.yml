@@ -1,0 +1,48 @@
+# The tiers that the gate only samples. Each job is one piece of a tier, and ends within a runner's time limit.
+name: long
+
+on:
+  schedule:
+    - cron: "17 2 * * 6" # every Saturday
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  piece:
+    name: make ${{ matrix.make }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        make:
+          - check-all ARGS=--piece=1/4
+          - check-all ARGS=--piece=2/4
+          - check-all ARGS=--piece=3/4
+          - check-all ARGS=--piece=4/4
+          - chaos
+          - soak
+          - emulated
+          - check-deploy
+          - generated-points
+          - generated-seeds
+          - generated-ports
+          - generated-pairs
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # tests/compat runs the code of earlier releases
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      # Partitions and the real schedulers need root. Each week's searches begin at other seeds.
+      - run: |
+          sudo env "PATH=$(scripts/debian-etcd):$PATH" make ${{ matrix.make }} SEED=$((${{ github.run_number }} * 20000))
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: results-${{ strategy.job-index }}
+          path: build/results
