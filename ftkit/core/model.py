@@ -329,7 +329,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """
         if self.training > finished.training:
             return False
-        return self.id == finished.run_id if self.id else self.launched < finished.time
+        if self.id or finished.run_id.startswith("/trial-"):  # A trial is a run of its own.
+            return self.id == finished.run_id
+        return self.launched < finished.time
 
 
 class Control(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -312,7 +312,8 @@ class EtcdWriter:
             elif renewals > 1 or left == float("inf") or time.monotonic() > deadline:
                 raise NameInUse(
                     f"{name} is already running ({who}); give this replica a different replica_id "
-                    "(`ftkit launch`: --first-index, or --prefix), or stop the other process first"
+                    "(`ftkit launch`: --first-index, or --prefix), or stop the other process first. If that "
+                    "is this process, call shutdown() on its previous Manager, also after an exception"
                 )
             last = left
             time.sleep(0.2)

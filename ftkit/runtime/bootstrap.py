@@ -139,6 +139,7 @@ class Bootstrap:
             self.keeper.start()
         if settings.group_world_size > 1:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
+        self.training.warn_of_error()
         if isinstance(self.keeper, LoneKeeper) and self._group_store is not None:
             prefix = f"ftkit/alone/{restart_count()}/{self._number}"
             self.keeper.meet_ranks(PrefixStore(prefix, self._group_store), self.group_store)
@@ -161,8 +162,8 @@ class Bootstrap:
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
         """Send two addresses from rank 0 to the other ranks of this replica group, through torchrun's store.
 
-        They are the addresses of the keeper and of the rendezvous store. Return the
-        keeper's address.
+        They are the addresses of the keeper and of the rendezvous store. The training's place travels with
+        them. Return the keeper's address.
         """
         from ftkit.runtime.group_secrets import receive, send  # A group of one rank needs no cryptography.
 
@@ -187,7 +188,7 @@ class Bootstrap:
                 store,
                 key,
                 secret,
-                msgspec.json.encode((self.group_store, address)),
+                msgspec.json.encode((self.group_store, address, self.training.place)),
                 settings.group_world_size,
             )
             return address
@@ -201,7 +202,9 @@ class Bootstrap:
         theirs = store.get(f"{key}/release").decode() if store.check([f"{key}/release"]) else ""
         if theirs != release():
             raise ConfigError(describe_mix(f"rank {settings.group_rank}", release(), "rank 0", theirs))
-        self.group_store, keeper = msgspec.json.decode(shared, type=tuple[str, KeeperAddress])
+        kind = tuple[str, KeeperAddress, tuple[int, str]]
+        self.group_store, keeper, place = msgspec.json.decode(shared, type=kind)
+        self.training.take(place)
         return keeper
 
     def _hello(self) -> Hello:

@@ -1,8 +1,11 @@
 """Unrelated commands that share an etcd and the default job name stay apart."""
 
+import signal
+
 import pytest
 
 from ftkit.config.release import release
+from tests.cli.conftest import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_server"), pytest.mark.timeout(400)]
 
@@ -43,6 +46,54 @@ def test_two_experiments_in_one_etcd_never_merge_and_none_succeeds_untrained(sta
     assert "has trained nothing" in later.text
     advised = submit(2, FTKIT_RUN_ID="2")
     assert (advised.wait(120), advised.out[-1]) == (0, "weight -6.0")
+
+
+@pytest.mark.extended
+def test_a_doubtful_join_names_the_argument_everywhere_and_its_advice_ends_the_doubt(
+    start, tmp_path, own_etcd
+):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("steps(3)", "steps(10**6)").replace("while", "if"))
+    (tmp_path / "hold").touch()
+    env = {"RATE": "1", "FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
+
+    def submit(name, data, **more):
+        run = start("run", "--replica-id", name, "--", "train.py", "--data", data, env=env | more)
+        run.says("stepped", 120)
+        return run
+
+    def shows_doubt(*command):
+        shown = start(*command, env=env)
+        shown.wait(120)
+        return "the argument --data" in " ".join(shown.text.split())
+
+    submit("a", "books", FTKIT_RUN_ID="7")
+    doubtful = submit("b", "code")
+    assert "the argument --data" in doubtful.text
+    assert "set FTKIT_RUN_ID=7" in doubtful.text
+    eventually(lambda: shows_doubt("status"), "the status repeats the warning", 60)
+    eventually(lambda: shows_doubt("report"), "the report repeats the warning", 60)
+    doubtful.signal(signal.SIGTERM)
+    doubtful.wait(120)
+    assert "another experiment" not in submit("b", "code", FTKIT_RUN_ID="7").text
+    assert not shows_doubt("status")
+
+
+@pytest.mark.extended
+def test_each_advice_for_a_changed_command_that_finds_its_checkpoint_finished_works(start, tmp_path):
+    """The command has two ranks, of which only the first compares."""
+    (tmp_path / "train.py").write_text(SCRIPT.replace("steps(3)", "steps(int(os.environ['STEPS']))"))
+
+    def submit(data, steps=3, **env):
+        env = {"RATE": "1", "STEPS": str(steps), "FTKIT_CHECKPOINT_DIR": "saved", **env}
+        run = start("run", "--standalone", "--nproc-per-node", 2, "train.py", "--data", data, env=env)
+        return run.wait(120), run.text.count("stepped") // 2, "the argument --data" in run.text
+
+    assert submit("books") == (0, 3, False)
+    assert submit("code") == submit("code") == (2, 0, True)
+    assert submit("books") == (0, 0, False)
+    assert submit("code", FTKIT_JOB="new", FTKIT_CHECKPOINT_DIR="new") == (0, 3, False)
+    assert submit("code", FTKIT_JOB="e", FTKIT_CHECKPOINT_DIR="e", FTKIT_RESUME_FROM="saved") == (0, 0, False)
+    assert submit("books", steps=5) == (0, 2, False)
 
 
 @pytest.mark.extended

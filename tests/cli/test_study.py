@@ -27,3 +27,40 @@ def test_each_trial_starts_from_its_own_weights_and_leaks_no_descriptor(start, t
             steps = range(max(3, len(trial["weights"])))
             assert trial["weights"] == pytest.approx([-step * trial["slope"] for step in steps])
         assert trials[-1]["descriptors"] <= trials[1]["descriptors"] + 1
+
+
+ON_RANK_0 = """
+import contextlib, optuna, torch, torch.distributed as dist, ftkit
+dist.init_process_group("gloo")
+def objective(trial):
+    shared = [trial and (trial.number, trial.suggest_float("slope", 1, 2))]
+    dist.broadcast_object_list(shared)
+    (number, slope), model = shared[0], torch.nn.Linear(1, 1, bias=False).double()
+    torch.nn.init.zeros_(model.weight)
+    with ftkit.Manager() as manager:
+        wrapped, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 1.0))
+        for step in manager.steps(3):
+            optimizer.zero_grad()
+            (slope * wrapped(torch.ones(1).double())).backward()
+            optimizer.step()
+            manager.save_checkpoint()
+            print(f"moved {-model.weight.item() / slope:.0f}", flush=True)
+            if number == step == 1:
+                raise optuna.TrialPruned
+    return 0.0
+if dist.get_rank() == 0:
+    optuna.create_study().optimize(objective, n_trials=3)
+for _ in range(3 * dist.get_rank()):
+    with contextlib.suppress(optuna.TrialPruned):
+        objective(None)
+dist.destroy_process_group()
+"""
+
+
+def test_all_ranks_save_a_trial_that_only_rank_0_holds(start, tmp_path):
+    (tmp_path / "train.py").write_text(ON_RANK_0)
+    run = start("run", "--standalone", "--nproc-per-node", 2, "--checkpoint-dir", "saved", "train.py")
+    assert run.wait(300) == 0
+    assert [run.text.count(f"moved {step}") for step in (1, 2, 3)] == [6, 6, 4]
+    assert len([*tmp_path.glob("saved/trial-*/step-000000002-*/manifest*")]) == 3
+    assert not [*tmp_path.glob("saved/training-*")]

@@ -8,6 +8,7 @@ import pytest
 
 from ftkit.config import Settings
 from ftkit.core.experiment import Relation, compare
+from ftkit.core.model import Finished, Run
 from ftkit.errors import QuorumTimeout
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state.trainings import Training
@@ -65,13 +66,35 @@ def test_outputs_places_spellings_and_secrets_are_no_differences(describe):
         (LookupError("pruned"), "training-2"),
         (RuntimeError("CUDA error: an uncorrectable ECC error"), ""),
         (QuorumTimeout("no peers"), ""),
-        (KeyboardInterrupt(), ""),
+        (OSError("stale file handle"), ""),
     ],
 )
-def test_only_the_script_s_own_exception_ends_a_training(job, error, folder):
+def test_only_the_script_s_own_exception_ends_a_training(job, error, folder, caplog):
     settings = Settings.resolve({}, job=job)
     Training(settings).end_with(error)
     following = Training(settings)
     assert following.folder == folder
+    following.warn_of_error()
+    assert ("begins another" if folder else "continues its training") in caplog.text
     following.retry_previous()
     assert Training(settings).index == 0
+
+
+def test_the_training_after_a_study_is_the_same_however_many_trials_its_process_has_run(job):
+    settings, folders, runs = Settings.resolve({}, job=job), [], []
+
+    def objective(trial):
+        for _ in range(2):
+            training = Training(settings)
+            folders.append(training.folder)
+            runs.append(training.run())
+            training.end()
+        return 0.0
+
+    pytest.importorskip("optuna").create_study().optimize(objective, n_trials=2)
+    assert [folder.partition("/")[2] for folder in folders] == ["", "training-2"] * 2
+    assert len(set(folders)) == 4
+    assert Training(settings).folder == ""
+    last = Finished(version=(1, 1), run_id=runs[-1].id, time=2.0, training=runs[-1].training)
+    assert runs[-1].has_ended(last)
+    assert not Run(launched=1.0).has_ended(last)

@@ -21,11 +21,21 @@ from ftkit.runtime.exit_code import stack
 
 logger = logging.getLogger(__name__)
 
-_counts: Counter[tuple[str, str]] = Counter()
-"""How many trainings this process has ended, for each pair of a job name and a replica id."""
-_first_of_trial: dict[str, int] = {}
-_abandoned: dict[tuple[str, str], str] = {}
-"""The exception that has ended the last training, if the next manager may be meant to retry it."""
+_counts: Counter[tuple[str, ...]] = Counter()
+"""How many trainings this process has ended under a job name and a replica id.
+
+A third part of the key restricts the count to one trial, or to all trials if it is empty.
+"""
+_interrupted: dict[tuple[str, str], tuple[str, bool]] = {}
+"""The exception that has ended the last manager, and whether its training counts as over."""
+_BEGINS = (
+    "the previous training has ended with %s, so this manager begins another. To resume after such an "
+    "exception instead, let it end the process, and restart that"
+)
+_CONTINUES = (
+    "the previous manager has failed with %s, so this one continues its training. If it is another "
+    "experiment, give it its own job and checkpoint_dir"
+)
 
 
 class Training:
@@ -37,48 +47,64 @@ class Training:
         self.index = _counts[self._key]
         """How many trainings this process has ended before this one."""
         self._trial_name, self.trial = _optuna_trial(is_only_replica=settings.planned_replicas == 1)
-        number = self.index - (
-            _first_of_trial.setdefault(self._trial_name, self.index) if self.is_trial else 0
-        )
-        self.folder = "/".join(filter(None, [self._trial_name, f"training-{number + 1}" if number else ""]))
-        """The subdirectory of a `checkpoint_dir` that all trainings of the script share."""
-        self._follows = _abandoned.pop(self._key, "")
-        if self._follows:
-            logger.warning(
-                "the previous training has ended with %s, so this manager begins the script's training %d. "
-                "To resume after an exception instead, let it end the process, and restart that",
-                self._follows,
-                self.index + 1,
-            )
+        self._error, self._is_after_abandoned = _interrupted.pop(self._key, ("", False))
+
+    @property
+    def place(self) -> tuple[int, str]:
+        """What all ranks of a replica group must agree on."""
+        return self.index, self._trial_name
+
+    def take(self, place: tuple[int, str]) -> None:
+        """Take the place of rank 0, which may be the only rank that holds the trial or has seen its end."""
+        self.index, self._trial_name = place
+
+    def warn_of_error(self) -> None:
+        """Say what follows from the exception that has ended the previous manager."""
+        if self._error and not self.is_trial:
+            logger.warning(_BEGINS if self._is_after_abandoned else _CONTINUES, self._error)
 
     @property
     def is_trial(self) -> bool:
         """Whether this training is a trial of a search, and so has an identity besides its position."""
         return bool(self._trial_name)
 
+    @property
+    def folder(self) -> str:
+        """The subdirectory of a `checkpoint_dir` that all trainings of the script share."""
+        own, trials = (*self._key, self._trial_name), (*self._key, "")
+        # A restarted study leaves out its finished trials, so they do not count for any other training.
+        number = _counts[own] if self.is_trial else self.index - _counts[trials]
+        return "/".join(filter(None, [self._trial_name, f"training-{number + 1}" if number else ""]))
+
     def run(self) -> Run:
-        """Return the run of this training. The end of one trial says nothing about another."""
+        """Return the run of this training. The end of one trial says nothing about another training."""
         run = replace(own_run(self._run_id), training=self.index)
         return replace(run, id=f"{run.id}/{self._trial_name}") if self.is_trial else run
 
     def end(self) -> None:
         """Count this training as over, so that the process's next manager begins another."""
+        if self.is_trial and _counts[self._key] <= self.index:
+            _counts.update([(*self._key, self._trial_name), (*self._key, "")])
         _counts[self._key] = self.index + 1
 
     def end_with(self, error: BaseException | None) -> None:
         """Count this training as over if the script has given it up, as a search does with a pruned trial.
 
-        After a fault of a device, a peer or etcd, the next manager continues the same training.
+        After a fault of a device, a file, a peer or etcd, the next manager continues the same training.
         """
+        if not isinstance(error, Exception):
+            return
         name = type(error).__name__
-        is_own = isinstance(error, Exception) and not isinstance(error, FtkitError)
-        if is_own and kind_of_exception(name, str(error)) is Kind.SCRIPT:
+        is_own = not isinstance(error, FtkitError | OSError)
+        is_over = is_own and kind_of_exception(name, str(error)) is Kind.SCRIPT
+        if is_over:
             self.end()
-            _abandoned[self._key] = "" if self.is_trial else name
+        if not self.is_trial:
+            _interrupted[self._key] = name, is_over
 
     def retry_previous(self) -> None:
         """Let the next manager rejoin the training that an exception has ended here, but not on the peers."""
-        if self._follows:
+        if self._is_after_abandoned:
             _counts[self._key] = self.index - 1
 
 
