@@ -18,6 +18,7 @@ from torch.optim import lr_scheduler
 
 from transport import MalformedState, UnsupportedState, decode, encode
 from transport.state.dtypes import DTYPES
+from transport.state.files import open_file
 
 Same = Callable[[Any, Any], None]
 
@@ -39,6 +40,16 @@ def test_every_dtype_keeps_its_bits(dtype: torch.dtype, shape: tuple[int, ...], 
         result["t"].reshape(-1).view(torch.uint8) if count else result["t"].shape,
         tensor.reshape(-1).view(torch.uint8) if count else tensor.shape,
     )
+
+
+def test_the_safetensors_library_and_a_server_read_float4_with_its_shape(tmp_path: Path) -> None:
+    raw, path = torch.randint(256, (3, 5), dtype=torch.uint8), tmp_path / "x.safetensors"
+    encode({"t": raw.view(torch.float4_e2m1fn_x2)}).write(path)
+    with safe_open(path, "pt") as file:
+        assert file.get_tensor("t").dtype is torch.float4_e2m1fn_x2
+        assert torch.equal(file.get_tensor("t").view(torch.uint8), raw)
+    (served,) = open_file(path, version="1").manifest.tensors
+    assert (served.dtype, served.shape) == ("float4_e2m1fn_x2", (3, 5))
 
 
 def test_a_typical_training_checkpoint_round_trips(assert_same: Same) -> None:

@@ -6,6 +6,7 @@ the real dtype.
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import torch
@@ -31,7 +32,7 @@ CODES: Final = {
     "float8_e8m0fnu": "F8_E8M0",
     "complex64": "C64",
     "complex128": None,
-    "float4_e2m1fn_x2": None,
+    "float4_e2m1fn_x2": "F4",
 }
 """Maps each dtype name to its safetensors code, or to None if safetensors does not support the dtype."""
 
@@ -43,3 +44,11 @@ DTYPES: Final[dict[str, torch.dtype]] = {
 NAMES: Final[dict[torch.dtype, str]] = {dtype: name for name, dtype in DTYPES.items()}
 
 ITEMSIZES: Final[dict[str, int]] = {name: dtype.itemsize for name, dtype in DTYPES.items()}
+
+
+def in_file(dtype: str, shape: tuple[int, ...]) -> tuple[str, tuple[int, ...]]:
+    """Return a tensor's code and shape in a safetensors file, which counts each float4 of a packed pair."""
+    code = CODES[dtype]
+    if code is None or (code == "F4" and not shape):
+        return "U8", (math.prod(shape) * ITEMSIZES[dtype],)
+    return code, (*shape[:-1], 2 * shape[-1]) if code == "F4" else shape

@@ -21,7 +21,7 @@ from transport.compat import DeprecatedEncodedNames, deprecated
 from transport.errors import MalformedState
 from transport.state.dense import dense_size, from_dense, is_dense, places, read_dense
 from transport.state.destination import Destination
-from transport.state.dtypes import CODES, ITEMSIZES
+from transport.state.dtypes import ITEMSIZES, in_file
 from transport.state.layout import lay_out
 from transport.state.manifest import (
     DEFAULT_CHUNK,
@@ -163,8 +163,8 @@ def safetensors_header(
     header: dict[str, Any] = {"__metadata__": {"format": "pt", **(metadata or {})}}
     end = 0
     for name, dtype, shape in tensors:
-        code, nbytes = CODES[dtype], math.prod(shape) * ITEMSIZES[dtype]
-        header[name] = _HeaderEntry(code or "U8", shape if code else (nbytes,), (end, end + nbytes))
+        nbytes = math.prod(shape) * ITEMSIZES[dtype]
+        header[name] = _HeaderEntry(*in_file(dtype, shape), (end, end + nbytes))
         end += nbytes
     text = msgspec.json.encode(header)
     text += b" " * (-(len(text) + 8) % PAGE)

@@ -91,6 +91,8 @@ def _read_header(text: bytes, version: str, chunk_bytes: int) -> Manifest:
     for name, item in sorted(header.items(), key=lambda pair: pair[1]["data_offsets"]):
         start, end = item["data_offsets"]
         dtype, shape = names.get(item["dtype"], ""), tuple(item["shape"])
+        if item["dtype"] == "F4" and shape:  # torch counts packed pairs.
+            shape = (*shape[:-1], shape[-1] // 2)
         if not dtype or math.prod(shape) * ITEMSIZES[dtype] != end - start:
             # This torch release lacks the dtype; the file header keeps its code.
             dtype, shape = "uint8", (end - start,)
