@@ -40,6 +40,7 @@ spec:
                       resources:
                         requests: {cpu: "64", memory: 400Gi}
                         limits: {nvidia.com/gpu: 8, memory: 400Gi}
+                      securityContext: {capabilities: {add: [SYS_NICE]}}  # for NCCL; see docs/gpus.md#containers
                       env:
                         - name: FTKIT_ETCD
                           value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379

@@ -286,7 +286,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="all",
         metavar="LIST",
         help="faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
-        "planned, first-bucket, init, own-collective, network, pg-heal and checkpoint",
+        "planned, first-bucket, init, freeze, own-collective, network, pg-heal and checkpoint",
     )
     _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))
 

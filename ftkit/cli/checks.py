@@ -6,30 +6,35 @@ it.
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import json
+import platform
 import re
 import resource
 import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from ftkit.config import Settings
+from ftkit.config import Settings, child_environment
 from ftkit.dashboard.text import size
 from ftkit.errors import ConfigError
 
-LEAST_TORCH = (2, 7)
+LEAST_TORCH = (2, 8)
 LEAST_SHM = 1 << 30
 LEAST_FILES = 1024
 """The open files that are reserved for the script, its data loaders and state transfers."""
 FILES_PER_RANK = 4
 """Each rank connects to the first member twice for a rendezvous, and once for each of two process groups."""
 PROBE_S = 120.0
+_GET_MEMPOLICY = {"x86_64": 239, "aarch64": 236}
+"""The number of that system call, for which the C library has no function."""
 
 _PROBE = """
 import json, sys
@@ -99,7 +104,30 @@ def torch_findings() -> list[Finding]:
         last = probe.stderr.strip().splitlines()[-1:] or ["no output"]
         text = f"importing torch exited with code {probe.returncode}: {last[0]}"
         return [fail("torch", text, "install a build of torch that suits this machine")]
-    return list(judge_torch(json.loads(lines[-1])))
+    found = json.loads(lines[-1])
+    of_gpus = [nccl_abort(child_environment(), allows_numa())] if found.get("cuda") else []
+    return [*judge_torch(found), *of_gpus]
+
+
+def allows_numa() -> bool | None:
+    """Return whether this process may ask for its NUMA policy, or None on an unknown architecture."""
+    if (number := _GET_MEMPOLICY.get(platform.machine())) is None:
+        return None
+    result = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, 0, 0, 0, 0, 0)))
+    return result == 0 or ctypes.get_errno() != errno.EPERM
+
+
+def nccl_abort(environ: Mapping[str, str], has_numa: bool | None) -> Finding:
+    """Check for the settings that take cuMem host memory from NCCL, whose abort then waits for its host."""
+    effect = "so NCCL's abort waits for a frozen rank on this host, and keeps its memory meanwhile"
+    for name in ("NCCL_CUMEM_ENABLE", "NCCL_CUMEM_HOST_ENABLE"):
+        if environ.get(name) == "0":
+            return warn("nccl", f"{name} is 0, {effect}", f"unset {name} (docs/gpus.md#containers)")
+    if has_numa:
+        return ok("nccl", "no variable or container setting turns off NCCL's cuMem host memory")
+    why = "the container refuses" if has_numa is False else "could not check whether a container refuses"
+    advice = "use docker run --cap-add SYS_NICE, or add that capability to the pod (docs/gpus.md#containers)"
+    return warn("nccl", f"{why} get_mempolicy, {effect}", advice)
 
 
 def judge_torch(found: dict[str, object]) -> Iterator[Finding]:

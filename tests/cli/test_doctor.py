@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import json
+import platform
 import shutil
 import socket
 import subprocess
+import sys
 import threading
 from collections import deque
 from pathlib import Path
 
 import pytest
 
-from ftkit.cli.checks import address, judge_torch, release, shared_memory
+from ftkit.cli.checks import (
+    address,
+    allows_numa,
+    judge_torch,
+    nccl_abort,
+    release,
+    shared_memory,
+    torch_findings,
+)
 from ftkit.cli.etcd_checks import diagnose, judge_servers, judge_version
 from ftkit.config import Settings
 from ftkit.errors import EtcdNoSpace
@@ -261,9 +271,43 @@ def test_a_missing_old_or_broken_torch_fails_the_check() -> None:
 
     assert statuses(error="ModuleNotFoundError: no torch") == ["fail"]
     assert statuses(torch="2.13.0+cpu", gloo=True, gloo_works=True) == ["ok", "ok"]
-    assert statuses(torch="2.6.1", gloo=True, gloo_works=True) == ["fail", "ok"]
+    assert statuses(torch="2.7.1", gloo=True, gloo_works=True) == ["fail", "ok"]
     assert statuses(torch="2.10.0a0+git", gloo=True, error="RuntimeError: x") == ["ok", "fail"]
-    assert statuses(torch="2.7.0", gloo=False) == ["ok", "fail"]
+    assert statuses(torch="2.8.0", gloo=False) == ["ok", "fail"]
+
+
+def test_each_setting_that_makes_nccls_abort_wait_is_named() -> None:
+    assert nccl_abort({"NCCL_CUMEM_ENABLE": "1"}, True).status == "ok"
+    for name in ("NCCL_CUMEM_ENABLE", "NCCL_CUMEM_HOST_ENABLE"):
+        assert f"unset {name}" in nccl_abort({name: "0"}, True).advice
+    assert "--cap-add SYS_NICE" in nccl_abort({}, False).advice
+    assert nccl_abort({}, None).text.startswith("could not check")
+
+
+LIKE_DOCKER = """
+import ctypes, struct
+from ftkit.cli.checks import allows_numa
+# Load the call's number, return EPERM for get_mempolicy, and allow all other calls.
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, 239), (6, 0, 0, 0x50001), (6, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+libc, no_new_privileges, seccomp = ctypes.CDLL(None), 38, 22
+assert libc.prctl(no_new_privileges, 1, 0, 0, 0) == 0
+assert libc.prctl(seccomp, 2, struct.pack("HP", len(rules), ctypes.addressof(code)), 0, 0) == 0
+print(allows_numa())
+"""
+
+
+@pytest.mark.skipif(
+    platform.machine() != "x86_64" or not allows_numa(), reason="needs an unfiltered x86 host"
+)
+def test_a_seccomp_filter_like_dockers_is_found() -> None:
+    assert subprocess.check_output([sys.executable, "-c", LIKE_DOCKER], text=True) == "False\n"
+
+
+@pytest.mark.gpu
+def test_a_host_with_gpus_gets_the_check_of_nccl(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NCCL_CUMEM_HOST_ENABLE", "0")
+    assert [finding.status for finding in torch_findings() if finding.check == "nccl"] == ["warn"]
 
 
 def test_versions_are_compared_as_numbers() -> None:

@@ -47,6 +47,8 @@ def test_whole_and_sharded_replicas_train_die_and_heal(
     assert row["model"] == name
     assert row["healed_mib"] >= 4 / ranks, "each rank receives its shard"
     assert min(row["torch_ms"], row["step_ms"], row["pause_ms"], row["heal_gb_s"]) > 0
+    assert min(row["torch_peak_mib"], row["peak_mib"]) >= 4 / ranks
+    assert ("outside_mib" in row) == (device == "cuda")
     # The vote waits for the check of the gradients, unless that result has already arrived.
     assert row.get("host_syncs") in ((0, 1) if device == "cuda" else (None,))
 
@@ -71,8 +73,24 @@ def test_no_fault_makes_the_other_replica_wait_for_the_timeout(
     result = json.loads(capsys.readouterr().out)
     assert code == 0, [row.get("error") for row in result["rows"] + result["faults"]]
     pauses_ms = {row["fault"]: row["pause_ms"] for row in result["faults"]}
+    assert pauses_ms.pop("freeze") < 1e3 * limit(7.0), "a freeze is noticed within the lease of 5 s"
     assert len(pauses_ms) == (8 if device == "cuda" else 7)
     assert max(pauses_ms.values()) < 1e3 * limit(2.0), pauses_ms
+
+
+@pytest.mark.gpu
+@emulated
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_freeze_in_a_container_ends_no_neighbor_and_leaks_no_memory(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NCCL_CUMEM_HOST_ENABLE", "0")
+    words = ["--model", "ddp", "--state-mib", "4", "--steps", "2", "--faults", "freeze", "--json"]
+    code = main(["bench", "gpu", *words])
+    result = json.loads(capsys.readouterr().out)
+    assert code == 0, result
+    assert 0 < result["faults"][0]["outside_mib"] <= result["rows"][0]["outside_mib"]
 
 
 @pytest.mark.gpu

@@ -4,7 +4,7 @@ The benchmark runs three layouts: DDP with one replica per GPU, HSDP with two ra
 unsharded copies per replica. It first compares the step time with plain torch. It then kills a replica during
 a backward pass, and measures how long the other replicas pause. It also times the copy of the state to the
 restarted replica. Finally, it injects the faults that NCCL handles worst, and times the steps during periodic
-checkpoints (`gpu_faults`).
+checkpoints (`gpu_faults`). It reports the memory of the first rank at the start and after each fault.
 
 The same benchmark also runs on CPUs.
 """
@@ -62,6 +62,7 @@ FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
         Variant(),
         partial(gpu_faults.joiner_dies, method="die_in_init", title="death during initialization"),
     ),
+    "freeze": (Variant(), gpu_faults.freeze),
     "own-collective": (
         Variant(own_collective=True),
         partial(
@@ -120,7 +121,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
         try:
             tell("timing plain torch")
-            row["torch_ms"] = _torch_alone(flags, steps)
+            row |= _torch_alone(flags, steps)
             tell("timing ftkit, then killing a replica in backward and timing its heal")
             with _job(flags, Variant()) as job:
                 row |= _steps_and_kill(job, steps, counts_syncs=bool(gpus))
@@ -152,11 +153,12 @@ def _chosen_faults(text: str) -> list[str]:
     return [name for name in FAULTS if name in names]
 
 
-def _torch_alone(flags: dict[str, Any], steps: int) -> float:
-    """Return the milliseconds per step when all ranks run as one plain torch job."""
+def _torch_alone(flags: dict[str, Any], steps: int) -> Row:
+    """Return the milliseconds per step and the memory when all ranks run as one plain torch job."""
     ranks = flags["groups"] * flags["ranks"]
     with on_call("with_torch", flags | {"groups": 1, "ranks": ranks}, ranks=ranks) as (_, call):
-        return round(float(call("cost_of_step", steps)[0]["ms"]), 3)
+        found = {"ms": round(float(call("cost_of_step", steps)[0]["ms"]), 3), **call("memory")[0]}
+    return {f"torch_{name}": value for name, value in found.items()}
 
 
 @contextmanager
@@ -183,6 +185,7 @@ def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
     wait_commits(job, job.names, steps, begun, groups)
     times = commits(job, job.names[0], begun, groups)
     row: Row = {"step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)])}
+    row |= gpu_faults.ask(job, 0, "memory")
     if counts_syncs:
         row["host_syncs"] = gpu_faults.ask(job, 0, "count_syncs")
     result = trial(job, job.names[-1], "backward")
@@ -208,6 +211,7 @@ def _inject(job: LocalJob, variant: Variant, todo: list[str], progress: Progress
         progress(f"injecting the fault {name}")
         try:
             found = FAULTS[name][1](job)
+            found[-1] |= gpu_faults.ask(job, 0, "memory")
         except FtkitError as error:
             return [*rows, {"fault": name, "error": f"{name}: {error}"}]
         for row in found:

@@ -42,6 +42,15 @@ def planned_change(job: LocalJob) -> list[Row]:
     ]
 
 
+def freeze(job: LocalJob) -> list[Row]:
+    """Stop one replica's trainer until the others train without it. Their NCCL aborts may wait for it."""
+    lives = {name: job.history.newest_life(name) for name in job.names[:-1]}
+    result = trial(job, job.names[-1], "stop")
+    if ended := [name for name, life in lives.items() if job.history.newest_life(name) is not life]:
+        raise FtkitError(f"the frozen replica has ended the healthy {', '.join(ended)}")
+    return [_row("freeze", max(result["pause_s"]), result["failed_steps"])]
+
+
 def network_error(job: LocalJob) -> list[Row]:
     """Break the TCP connections that carry one replica's gradients, without ending any process."""
     if not ask(job, -1, "break_network"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import pkgutil
+import resource
 import signal
 import statistics
 import sys
@@ -118,6 +119,14 @@ class Trainer:
     def pid(self) -> int:
         """Return the id of this process. An answer also shows that the trainer's setup is over."""
         return os.getpid()
+
+    def memory(self) -> dict[str, int]:
+        """Return the peak of the GPU's tensors and its memory outside torch, or else the process's peak."""
+        if self.flags.device == "cpu":
+            return {"peak_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10}
+        free, total = torch.cuda.mem_get_info()
+        outside = total - free - torch.cuda.memory_reserved()
+        return {"peak_mib": torch.cuda.max_memory_allocated() >> 20, "outside_mib": outside >> 20}
 
     def train(self) -> None:
         """Train on the next batch."""
