@@ -30,6 +30,7 @@ from ftkit.runtime.process_changes import in_this_process
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
 _AROUND_A_CALL = ("PUSH_NULL", "PRECALL", "EXTENDED_ARG", "RAISE_VARARGS")
+_LOADS_A_CONSTANT = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 _unsaved: dict[tuple[int, str], int] = {}
 """The exit code that each process owes for each checkpoint directory that lacks its final state."""
 
@@ -147,7 +148,7 @@ def failed_exit(frames: Iterable[FrameType]) -> SystemExit | None:
         done = (one for one in dis.get_instructions(frame.f_code) if one.offset <= frame.f_lasti)
         match [(one.opname, one.argval) for one in done if one.opname not in _AROUND_A_CALL]:
             case [*_, (_, "exit" | "quit" | "SystemExit"), (load, code), (call, 1)]:
-                if load in ("LOAD_CONST", "LOAD_SMALL_INT") and "CALL" in call and code not in _GRACEFUL:
+                if load in _LOADS_A_CONSTANT and "CALL" in call and code not in _GRACEFUL:
                     return SystemExit(code)
     return None
 
