@@ -103,8 +103,10 @@ def __getattr__(name: str) -> object:
     collects = gc.isenabled()
     gc.disable()  # otherwise the collector repeatedly scans the million objects that importing torch creates
     try:
+        return getattr(importlib.import_module(_HOMES[name]), name)
+    except (ImportError, AttributeError):  # The toolkit's parts do not otherwise import the runtime.
         with importlib.import_module("ftkit.runtime.private_names").explaining_imports():
-            return getattr(importlib.import_module(_HOMES[name]), name)
+            raise
     finally:
         if collects:
             gc.enable()

@@ -18,10 +18,12 @@ import logging
 import os
 import secrets
 import socket
+import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -32,9 +34,7 @@ from ray.train.torch import TorchConfig
 
 from ftkit.config import REPLICA_INDEX, Settings, as_variables
 from ftkit.core.exits import Kind
-from ftkit.errors import AlreadyFinished, ConfigError, FtkitError, StorageError
-from ftkit.etcd.keys import JobKeys
-from ftkit.etcd.settings import etcd_settings
+from ftkit.errors import AlreadyFinished, ConfigError, StorageError
 from ftkit.runtime.exit_code import kind_of_own_exception, unsaved_code
 
 if TYPE_CHECKING:
@@ -146,18 +146,8 @@ def _retires(kind: Kind) -> bool:
     """
     if kind not in (Kind.SICK, Kind.HARDWARE):
         return False
-    from ftkit.etcd.client import Etcd  # These imports load grpc, which a trainer that may fork avoids.
-    from ftkit.etcd.embedded import Embedded
-    from ftkit.etcd.strikes import add_strike, can_spare
-
-    with suppress(FtkitError), ExitStack() as stack:
-        settings = Settings.resolve()
-        if settings.embedded:
-            settings = settings.replace(etcd=",".join(stack.enter_context(Embedded()).endpoints))
-        etcd, keys = stack.enter_context(Etcd(etcd_settings(settings))), JobKeys(settings.job)
-        strikes = add_strike(etcd, keys, f"{settings.run_id}/{settings.replica_id}/{socket.gethostname()}")
-        return (kind is Kind.SICK or strikes >= _MOST_STRIKES) and can_spare(etcd, keys, settings.replica_id)
-    return False
+    command = [sys.executable, "-m", "ftkit.etcd.strikes", str(1 if kind is Kind.SICK else _MOST_STRIKES)]
+    return subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode == 0
 
 
 @contextmanager

@@ -275,14 +275,42 @@ def test_only_one_package_imports_the_etcd_client():
 def test_no_trainer_talks_to_etcd():
     """Only the keeper does, so trainers have no gRPC threads and the lease is independent of their GIL."""
     trainer = [
-        unit for unit, layer in LAYERS.items() if layer <= 6 and unit not in {"ftkit.etcd", "ftkit.keeper"}
+        unit
+        for unit, layer in LAYERS.items()
+        if layer <= 7 and unit not in {"ftkit.etcd", "ftkit.keeper", "ftkit.launcher", "ftkit.dashboard"}
     ]
     wrong = [
         found
         for found in all_imports("ftkit", "transport")
-        if unit_of(module_name(found.path)) in trainer and unit_of(found.module) == "ftkit.etcd"
+        if unit_of(module_name(found.path)) in trainer
+        and unit_of(found.module) == "ftkit.etcd"
+        # `LighthouseServer` starts a server, and sends it no request of the job.
+        and (module_name(found.path), found.module) != ("ftkit.torchft.lighthouse", "ftkit.etcd.embedded")
     ]
     assert not wrong, listed(wrong)
+
+
+TOOLKIT = {
+    "cloud_notices",
+    "checkpoint",
+    "compat",
+    "config",
+    "core",
+    "errors",
+    "etcd",
+    "groups",
+    "keeper",
+    "telemetry",
+}
+"""The packages of ftkit that `Membership` and the process groups may import."""
+
+
+@pytest.mark.parametrize("name", ["Membership", pytest.param("ProcessGroupGloo", marks=pytest.mark.slow)])
+def test_the_toolkits_short_names_import_only_its_own_packages(name):
+    script = f"import sys, ftkit; ftkit.{name}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert {module.split(".")[1] for module in loaded if module.startswith("ftkit.")} - TOOLKIT == set()
+    assert ("torch" in loaded) == (name != "Membership")
 
 
 def test_the_transport_does_not_import_ftkit():

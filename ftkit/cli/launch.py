@@ -30,7 +30,7 @@ from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
-from ftkit.config.torchft import with_torchft
+from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd, with_etcd
@@ -173,6 +173,7 @@ def program(args: argparse.Namespace) -> tuple[str, ...]:
 
 def run(args: argparse.Namespace) -> int:
     """Launch the groups and return the exit code after all of them have exited."""
+    follow_lighthouse(args)
     default_etcd = None if names_etcd(args) else EMBEDDED
     # RANK and WORLD_SIZE in the launcher's own environment do not apply to the groups.
     settings = Settings.from_arguments(args, etcd=default_etcd, group_rank=0, group_world_size=1)

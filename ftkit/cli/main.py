@@ -37,6 +37,7 @@ PURPOSES = {
     "Train": {
         "run": "start a script on one node, in place of torchrun",
         "launch": "start several replica groups on this machine, and restart those that fail",
+        "lighthouse": "start an etcd in place of torchft_lighthouse",
     },
     "Try ftkit and check a setup": {
         "demo": "watch training survive failures on this machine",

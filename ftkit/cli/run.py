@@ -54,7 +54,7 @@ from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, run_of
 from ftkit.config.settings import given
-from ftkit.config.torchft import with_torchft
+from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import (
     DEFAULT_PORT,
     EMBEDDED,
@@ -170,6 +170,7 @@ def respell(words: Sequence[str]) -> tuple[list[str], Form]:
 def run(args: argparse.Namespace) -> int:
     """Run this node's ranks, and return the exit code for the scheduler."""
     say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
+    follow_lighthouse(args)
     for remark in torchrun.translate(args):
         say(remark)
     with contextlib.ExitStack() as stack:

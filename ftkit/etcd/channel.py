@@ -106,6 +106,10 @@ class _StaleToken(EtcdAuthError):
     """The authentication token has expired, and a new token can be requested."""
 
 
+class NotEtcd(EtcdUnavailable):
+    """A gRPC server answers at etcd's address, but it does not know etcd's requests."""
+
+
 class Unsent(EtcdUnavailable):
     """No server could be reached, so the request has certainly not been carried out."""
 
@@ -156,6 +160,11 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
             )
         why = re.sub(r"^failed to connect to all addresses; last error: \w+: \S+: ", "", text)
         return Unsent(f"no etcd server at {where} can be reached ({why})")
+    if code is grpc.StatusCode.UNIMPLEMENTED and not text:
+        return NotEtcd(
+            f"the gRPC server at {where} is no etcd, but probably torchft's lighthouse; ftkit cannot use "
+            "that, so start `ftkit lighthouse` in its place"
+        )
     if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION):
         return EtcdError(f"etcd at {where} refused the request: {text}")
     return EtcdUnavailable(f"etcd at {where} did not answer ({code.name}: {text})")

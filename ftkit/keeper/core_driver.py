@@ -195,7 +195,8 @@ class CoreDriver:
         if age_s is None or not can_tell(self.seen, question.quorum_id):
             return None
         names = remaining(self.seen, question.quorum_id, question.members)
-        return Remaining(question.number, tuple(names), age_s)
+        registered = () if question.members else tuple(self.seen.members)
+        return Remaining(question.number, tuple(names), age_s, registered=registered)
 
     def feed_now(self, *events: ev.Event) -> None:
         """Pass events to the state machine immediately, and perform the actions that it returns."""

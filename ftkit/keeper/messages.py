@@ -265,6 +265,8 @@ class Remaining(msgspec.Struct, frozen=True, tag="remaining"):
     etcd_age_s: float
     checkpoint: CheckpointReport | None = None
     """The job's newest checkpoint according to etcd, unless the job has finished since."""
+    registered: tuple[str, ...] = ()
+    """All replicas that are registered in the job, if the request has listed no members."""
 
 
 class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoint"):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import enum
 import functools
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 from urllib.parse import parse_qsl
 
-from ftkit.config import child_environment, is_set
-from ftkit.errors import ConfigError
+from ftkit.config import Settings, child_environment, is_set
+from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.torchft.refusals import LIGHTHOUSE
 
 T = TypeVar("T", bound=Callable[..., object])
@@ -95,7 +97,7 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
         settings |= {name: environ[key] for key, name in _VARIABLES.items() if environ.get(key)}
         if address := lighthouse or environ.get("TORCHFT_LIGHTHOUSE"):
             settings["etcd"], _, query = str(address).partition("?")
-            _add_options(settings, dict(parse_qsl(query)))
+            _add_options(settings, dict(parse_qsl(query or _stored_options(settings))))
         port = settings.get("master_port") or environ.get("MASTER_PORT")
         if port and not (settings.get("replica_id") or is_set("replica_id")):
             # torchft needs no name. The groups of one host differ in the port of their store.
@@ -103,8 +105,25 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
     return settings
 
 
+def _stored_options(settings: dict[str, Any]) -> str:
+    """Return the options of the `ftkit lighthouse` at this address. A helper process asks etcd for them."""
+    known = {name: settings[name] for name in ("etcd", "quorum_timeout") if name in settings}
+    found = Settings.resolve(**known, group_rank=0, group_world_size=1)
+    if found.embedded or len(found.etcd) > 1 or found.etcd[0].startswith("https:"):
+        return ""
+    command = [sys.executable, "-m", "ftkit.etcd.lighthouse", found.etcd[0], str(found.quorum_timeout)]
+    asked = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if asked.returncode:
+        raise EtcdUnavailable(f"the lighthouse cannot be used: {asked.stderr.strip()[-500:]}")
+    return asked.stdout.strip()
+
+
 def _add_options(settings: dict[str, Any], options: dict[str, str]) -> None:
-    """Apply the options that `LighthouseServer` has put into its address."""
+    """Apply the options of `ftkit lighthouse`, or those that `LighthouseServer` has put into its address."""
+    for name in options.keys() & {"join_timeout", "lease_ttl"}:
+        value = options.pop(name)
+        if not is_set(name):
+            settings.setdefault(name, value)
     if "job" in options:
         settings.setdefault("job", options.pop("job"))
     if options.get("min_replicas", "").isdecimal():

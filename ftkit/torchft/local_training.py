@@ -15,17 +15,14 @@ from typing import Any
 
 import torch
 
-from ftkit.errors import AlreadyFinished, ConfigError, EtcdError
-from ftkit.etcd.embedded import reachable
-from ftkit.etcd.keys import JobKeys
-from ftkit.etcd.settings import etcd_settings
+from ftkit.errors import AlreadyFinished, ConfigError
 from ftkit.local import diloco, local_sgd
 from ftkit.manager import Manager, register_with_job, state_of
 from ftkit.torchft.overrides import warn_of_overrides
+from ftkit.torchft.switched_manager import Manager as SwitchedManager
 
 _OWN_WAY = "its local training runs the rounds on a thread of its own"
 _POLL_S = 0.05
-_ETCD_S = 5.0
 
 
 def _as_one_state(manager: Manager) -> Manager:
@@ -60,6 +57,8 @@ class _JoinsInFirstStep(diloco.DiLoCo):
         warn_of_overrides(self, _OWN_WAY, "sync")
         warn_of_overrides(self._manager, _OWN_WAY, "allreduce should_commit start_quorum")
         self._is_pending = True
+        if isinstance(self._manager, SwitchedManager):
+            self._manager.follow(self)
         for optimizer in self._inner:
             # A hook could not join, because that adds hooks while torch iterates over them.
             vars(optimizer)["step"] = MethodType(self._joining(optimizer.step), optimizer)
@@ -100,6 +99,20 @@ class _JoinsInFirstStep(diloco.DiLoCo):
         super().__enter__()
         return self._manager.current_step() > before
 
+    def meet(self) -> bool:
+        """Join the job for the script's own `start_quorum`. Return False after the first inner step."""
+        if self._is_pending:
+            self._join()
+        return bool(self._hooks) and not self.local_step
+
+    def vote(self) -> None:
+        """Run one round for the script's own `should_commit`, which counts as a step in torchft too."""
+        self._syncing = 1
+        try:
+            self._look_in()
+        finally:
+            self._syncing = 0
+
     def _look_in(self) -> None:
         if self._is_pending:  # The script has called `sync`, or draws from ftkit's loader.
             self._join()
@@ -108,7 +121,7 @@ class _JoinsInFirstStep(diloco.DiLoCo):
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         try:
             if self._hooks and error is None and self._awaits_late_starters:
-                with suppress(EtcdError, AlreadyFinished):
+                with suppress(AlreadyFinished):
                     self._wait_for_late_starters()
         finally:
             self._stop_pending()
@@ -116,7 +129,7 @@ class _JoinsInFirstStep(diloco.DiLoCo):
 
     @property
     def _awaits_late_starters(self) -> bool:
-        """Whether this replica may wait at its end. Spares never join, and only one rank may reach etcd."""
+        """Whether this replica may wait at its end. Spares never join, and ranks would have to agree."""
         settings = self._manager.settings
         has_spares = bool(settings.max_replicas)
         return settings.group_world_size == 1 and not (
@@ -128,28 +141,17 @@ class _JoinsInFirstStep(diloco.DiLoCo):
 
         They would otherwise find the job finished, and torchft's programs expect no exit from a step.
         """
-        from ftkit.etcd.client import Etcd  # Importing gRPC would delay each restart.
-
-        keys = JobKeys(self._manager.settings.job)
         deadline = time.monotonic() + self._manager.settings.timeout
-        with (
-            reachable(self._manager.settings) as settings,
-            Etcd(etcd_settings(settings, timeout_s=_ETCD_S)) as etcd,
-        ):
-
-            def registered() -> set[str]:
-                return {entry.key.removeprefix(keys.members) for entry in etcd.list(keys.members)[0]}
-
-            # A replica may already be a member, and still lack the script's state.
-            late = registered() - {self._manager.replica_id, *self.last_round.members}
-            while late and time.monotonic() < deadline:
-                are_members = late.issubset(self._peers.members())
-                self._rounds.look()
-                self._round_thread.check()
-                if are_members and self._rounds.in_quorum:
-                    return
-                time.sleep(_POLL_S)
-                late &= registered()
+        # A replica may already be a member, and still lack the script's state.
+        late = (self._peers.registered() or set()) - {self._manager.replica_id, *self.last_round.members}
+        while late and time.monotonic() < deadline:
+            are_members = late.issubset(self._peers.members())
+            self._rounds.look()
+            self._round_thread.check()
+            if are_members and self._rounds.in_quorum:
+                return
+            time.sleep(_POLL_S)
+            late &= self._peers.registered() or late
 
 
 def _set_gradients(gradients: dict[torch.Tensor, torch.Tensor | None]) -> None:

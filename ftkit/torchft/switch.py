@@ -1,12 +1,11 @@
 """Build the modules that `import torchft` gives once the switch is on.
 
 They have the names of `ftkit.torchft`, except where that package has released a behavior that differs from
-torchft's. This module defines the manager and the optimizer among those.
+torchft's. This module defines the optimizer among those.
 """
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,113 +17,14 @@ from typing import Any
 import torch
 
 import ftkit.torchft
-from ftkit.algorithms.ddp import DistributedDataParallel
-from ftkit.errors import AlreadyFinished, ConfigError
-from ftkit.manager import passes_of, restricted, state_of, undo_at_shutdown, wrapper_interface
+from ftkit.errors import ConfigError
+from ftkit.manager import state_of
 from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
 from ftkit.runtime.state.tree import map_tensors
-from ftkit.telemetry.audible import AboutResult
 from ftkit.torchft import groups, replica
 from ftkit.torchft.lighthouse import LighthouseServer
 from ftkit.torchft.local_training import DiLoCo, LocalSGD
-from ftkit.torchft.order import EarlyForward, Votes
-
-_STALE = AboutResult(
-    "a forward pass ran before start_quorum(), in which this replica then received its peers' state. torchft "
-    "would drop that pass's gradients, but with ftkit a backward pass fails, or uses the old weights. Call "
-    "start_quorum() before the forward pass, or use torchft's Optimizer or DistributedDataParallel"
-)
-_BETWEEN_VOTES = AboutResult(
-    "the replicas have changed between two votes that follow one start_quorum(), which torchft never does; "
-    "the later vote may fail, so that only some of this iteration's updates are applied"
-)
-_SPARE = (
-    "the job has finished while this replica was a spare. Unlike in torchft, a spare does not follow the "
-    "steps, so it has no weights and does not run the code after its loop"
-)
-_NO_SPARE_IN_TORCHFT = (
-    f"{_SPARE}. torchft would have let this replica train, so the script may rely on it to save the model; "
-    "save on the replica whose manager.participating_rank() is 0"
-)
-
-
-class Manager(replica.Manager):
-    """A manager that follows torchft's variables, and takes the lighthouse's address for that of an etcd."""
-
-    _is_switched = True
-
-    def __init__(self, *first: Any, **given: Any) -> None:
-        super().__init__(*first, **given)
-        self._optimizers: list[torch.optim.Optimizer] = []
-        self._votes = Votes()
-        self._is_forward_early = False
-        self._early_forward = EarlyForward(self._before_forward)
-        self._early_forward.watch()
-        undo_at_shutdown(self, self._early_forward.stop)
-        self.on_heal(self._check_order)
-
-    def _before_forward(self, module: torch.nn.Module) -> None:
-        """Begin the step before a forward pass that precedes `zero_grad()`, as the DDP wrapper does.
-
-        Without a wrapped optimizer, the script may still be in its setup, or have options for `start_quorum`.
-        """
-        steps = wrapper_interface(self)
-        if isinstance(module, DistributedDataParallel) and self.settings.max_replicas and not steps.joined:
-            self.start_step()  # The wrapper would let a spare exit without `_check_spare`.
-        elif steps.in_step or passes_of(self).replicas or state_of(self).beside_training:
-            self._early_forward.stop()
-        elif not self._optimizers:
-            self._is_forward_early |= any(one.requires_grad for one in module.parameters())
-        elif not steps.in_state_callback() and self._has_state() and _trains(self._optimizers, module):
-            self._is_forward_early = True
-            self.start_step()
-
-    def _check_order(self) -> None:
-        if self._is_forward_early and not self._optimizers:
-            self._warn(_STALE)
-
-    def start_step(self) -> int:
-        """Begin a training step, unless one is running."""
-        self._early_forward.stop()
-        try:
-            return super().start_step()
-        except AlreadyFinished:
-            self._check_spare()
-            raise
-
-    def start_quorum(self, *first: Any, **given: Any) -> int:
-        """Begin an iteration, in which replicas may join; see `ftkit.torchft.Manager.start_quorum`."""
-        self._votes.restart()
-        return super().start_quorum(*first, **given)
-
-    def should_commit(self, timeout: object = None) -> bool:
-        """Vote on the step. As in torchft, no replica joins before the iteration's last vote."""
-        before = self.members() if self._votes.num_cast and self.quorum_id else None
-        if not self._votes.cast(len(self._optimizers)):
-            with restricted(self, None, admits=False):
-                pass
-        is_committed = super().should_commit(timeout)
-        if before is not None and not set(self.members()).issubset(before):
-            self._warn(_BETWEEN_VOTES)
-        if self._is_forward_early:  # A script with the other order needs the hook no more.
-            self._early_forward.watch()
-        return is_committed
-
-    def _check_spare(self) -> None:
-        """Explain the exit of a spare. torchft's spares are the replicas whose names come last."""
-        if self.settings.max_replicas and not self._votes.has_voted:
-            number = re.search(r"\d+$", self.replica_id)
-            if number and int(number[0]) < self.settings.max_replicas:
-                raise ConfigError(_NO_SPARE_IN_TORCHFT) from None
-            self._warn(AboutResult(_SPARE))
-
-    def num_participants(self) -> int:
-        """Return how many replica groups contribute to the current step, or 0 before the first one."""
-        return super().num_participants() if self.quorum_id else 0
-
-    def participating_rank(self) -> int | None:  # type: ignore[override]
-        """Return this replica group's rank in the current step, or None before the first one."""
-        return super().participating_rank() if self.quorum_id else None
+from ftkit.torchft.switched_manager import Manager
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -203,13 +103,6 @@ class Optimizer(torch.optim.Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of the wrapped optimizer."""
         self.optim.load_state_dict(state_dict)
-
-
-def _trains(optimizers: list[torch.optim.Optimizer], module: torch.nn.Module) -> bool:
-    groups = [group for one in optimizers for member in members_of(one) for group in member.param_groups]
-    return not {parameter for group in groups for parameter in group["params"]}.isdisjoint(
-        module.parameters()
-    )
 
 
 def _is_numbers(value: object) -> bool:

@@ -2,7 +2,8 @@
 
 Each is the text of the setting `transport`, because a manager sends its state itself. Without a manager,
 their methods move any state between processes, as tensors and JSON. A process can only receive a DTensor if
-it has one of the same sharding, because no pickle describes the mesh.
+it has one of the same sharding, because no pickle describes the mesh. The transport looks for it in the
+result of `state_dict` and in the last state that it has sent, and only then searches the heap.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 import torch
@@ -23,6 +25,7 @@ import transport
 from ftkit.config import Settings
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.base import ProcessGroup
+from ftkit.runtime.state.tree import tensors_in
 from ftkit.torchft.groups import unwrapped
 from transport.pg import TAGS, Group
 from transport.state.match import Examples
@@ -59,7 +62,14 @@ class HTTPTransport(_Setting, Generic[T]):
     _setting = "http"
     _kind: type[transport.HTTPTransport] = transport.HTTPTransport
 
-    def __init__(self, timeout: timedelta | float | None = None, num_chunks: int = 0) -> None:
+    def __init__(
+        self,
+        timeout: timedelta | float | None = None,
+        num_chunks: int = 0,
+        state_dict: Callable[[], object] | None = None,
+    ) -> None:
+        """`state_dict` returns a state whose DTensors have the meshes of those that will be received."""
+        self._example = state_dict or (lambda: self._last)
         if num_chunks:
             logger.info("num_chunks is not needed: a state always travels in chunks")
         self.timeout = timeout
@@ -114,11 +124,17 @@ class HTTPTransport(_Setting, Generic[T]):
         with closing(self._open(token)) as client:
             return self._fetch(client, address, step, None, self._seconds(timeout))
 
-    @staticmethod
-    def _fetch(client: transport.HTTPTransport, address: str, step: int, into: object, limit_s: float) -> T:
-        into = _own_shardings() if into is None else into
+    def _fetch(
+        self, client: transport.HTTPTransport, address: str, step: int, into: object, limit_s: float
+    ) -> T:
+        fetch = partial(client.fetch, [address], str(step), deadline_s=limit_s)
         try:
-            return cast(T, client.fetch([address], str(step), into, deadline_s=limit_s))
+            if into is not None:
+                return cast(T, fetch(into))
+            try:
+                return cast(T, fetch(Examples(list(tensors_in(self._example())))))
+            except transport.StateMismatch:
+                return cast(T, fetch(_own_shardings()))
         except transport.TransportTimeout as error:
             raise transport.TransportTimeout(f"the transfer of step {step} has timed out: {error}") from error
 

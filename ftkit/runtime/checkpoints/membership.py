@@ -22,6 +22,8 @@ _ANSWER_S = 1.0
 An answer may never come if the keeper is being restarted.
 """
 
+_numbers = itertools.count(1)
+
 
 class Membership:
     """Checks which replicas are still in the job, by asking the process that watches etcd (the keeper).
@@ -31,7 +33,6 @@ class Membership:
 
     def __init__(self, quorums: Quorums) -> None:
         self._quorums = quorums
-        self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self.voted_at = -math.inf
         """The value of `time.monotonic()` when this rank began to vote on the last successful step.
@@ -42,7 +43,7 @@ class Membership:
     def _ask(self, quorum: Quorum, entries: Sequence[QuorumMember]) -> msg.Remaining | None:
         mailbox = self._quorums.mailbox
         with self._lock:
-            number = next(self._numbers)
+            number = next(_numbers)
 
             def answer() -> msg.Remaining | None:
                 found = mailbox.remaining
@@ -62,6 +63,12 @@ class Membership:
         if mailbox.gone or mailbox.fatal:
             return []
         return [entry for entry in entries if answer is None or entry.replica_id in answer.names]
+
+    def registered(self) -> set[str] | None:
+        """Return all replicas that are registered in the job, or None if the keeper cannot tell now."""
+        quorum = self._quorums.quorum
+        answer = None if quorum is None else self._ask(quorum, [])
+        return None if answer is None else set(answer.registered)
 
     def unfinished(self, quorum: Quorum) -> msg.CheckpointReport | None:
         """Return what etcd says about the job's newest checkpoint.

@@ -22,6 +22,7 @@ from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.activity.lateness import Lateness
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
@@ -102,6 +103,7 @@ class Peers(Feature):
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
         self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
+        self.registered = Membership(quorums).registered
         self.start_timer = driver.start_timer
         self.note_merge = driver.note_merge
         self.registered_modules = state.objects.modules
