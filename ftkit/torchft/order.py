@@ -2,7 +2,7 @@
 
 torchft changes its quorum only in `start_quorum`, and loads a joiner's state as late as `should_commit`.
 ftkit does both whenever a step begins. That is too late if the forward pass has already run, and too early
-between two votes of one iteration.
+between two votes of one iteration, which a joiner could only begin with its first optimizer.
 """
 
 from __future__ import annotations
@@ -41,6 +41,21 @@ class Votes:
         """Record a vote, and return whether it is expected to be the iteration's last one."""
         self.num_cast += 1
         return self.num_cast >= max(self._recent, default=num_optimizers)
+
+
+class Rotation:
+    """Follows wrapped optimizers that take turns, each with its own `start_quorum`, as a GAN's do."""
+
+    def __init__(self) -> None:
+        self._order: dict[object, None] = {}
+        self._recent: deque[object] = deque(maxlen=2 * _RECENT)
+
+    def is_last(self, optimizer: object, num_optimizers: int) -> bool:
+        """Record an optimizer's vote, and return whether it ends the iteration."""
+        self._order.setdefault(optimizer)
+        self._recent.append(optimizer)
+        active = [one for one in self._order if one in self._recent]
+        return optimizer is active[-1] and len(self._recent) >= num_optimizers
 
 
 class EarlyForward:

@@ -34,6 +34,10 @@ _NO_STATE = AboutResult(
     "now train different weights. Pass load_state_dict and state_dict to the Manager, or call "
     "register_state_dict_fn; torchtitan does so only if its checkpoints are enabled"
 )
+_JOINED_ANYWAY = AboutResult(
+    "a replica has joined in start_quorum(shrink_only=True), which torchft never allows. ftkit agrees on a "
+    "join in the vote before it, so pass shrink_only one step earlier"
+)
 
 _OPERATIONS = {
     dist.ReduceOp.MAX: torch.maximum,
@@ -167,8 +171,12 @@ class Manager(ours.Manager):
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not allow_heal:
             self._warn("with allow_heal=False no replica joins, but one that is behind still heals first")
+        before = self.members() if shrink_only and self.quorum_id else None
         with restricted(self, seconds, admits=allow_heal and not shrink_only):
-            return self.start_step()
+            step = self.start_step()
+        if before is not None and not set(self.members()).issubset(before):
+            self._warn(_JOINED_ANYWAY)
+        return step
 
     def wait_quorum(self) -> None:
         """Wait until the manager's process group is ready, so that the script can use it in this step.

@@ -19,7 +19,7 @@ import torch
 import ftkit.torchft
 from ftkit.errors import ConfigError
 from ftkit.manager import state_of
-from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
+from ftkit.runtime.state.optimizer_state import members_of
 from ftkit.runtime.state.tree import map_tensors
 from ftkit.torchft import groups, replica
 from ftkit.torchft.lighthouse import LighthouseServer
@@ -42,7 +42,6 @@ class Optimizer(torch.optim.Optimizer):
         self.manager = manager
         self.optim = optim
         manager._optimizers.append(optim)
-        self._is_declared = False
         self._received: Any = None
         state = state_of(manager)
         number = sum(name.startswith(replica.GROUPS) for name in state.names)
@@ -76,11 +75,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Begin a step, and reset the gradients."""
-        state = state_of(self.manager)
-        if not (self._is_declared or state.beside_training):
-            self._is_declared = True
-            for member in members_of(self.optim):
-                state.declare_optimizer(member, prepare_optimizer_state)
+        self.manager.declare_optimizers()
         self.manager.start_quorum()
         self.optim.zero_grad(set_to_none)
 
@@ -88,6 +83,7 @@ class Optimizer(torch.optim.Optimizer):
         """Update the parameters if the replicas agree that the step has succeeded."""
         if closure is not None:
             raise ConfigError("torchft's Optimizer takes no closure; ftkit.Optimizer does")
+        self.manager.note_turn(self.optim)
         if self.manager.should_commit():
             try:
                 self.optim.step()

@@ -10,10 +10,10 @@ import torch
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.errors import AlreadyFinished, ConfigError
 from ftkit.manager import passes_of, restricted, state_of, undo_at_shutdown, wrapper_interface
-from ftkit.runtime.state.optimizer_state import members_of
+from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
 from ftkit.telemetry.audible import AboutResult
 from ftkit.torchft import replica
-from ftkit.torchft.order import EarlyForward, Votes
+from ftkit.torchft.order import EarlyForward, Rotation, Votes
 
 _STALE = AboutResult(
     "a forward pass ran before start_quorum(), in which this replica then received its peers' state. torchft "
@@ -52,7 +52,9 @@ class Manager(replica.Manager):
     def __init__(self, *first: Any, **given: Any) -> None:
         super().__init__(*first, **given)
         self._optimizers: list[torch.optim.Optimizer] = []
+        self._num_declared = 0
         self._votes = Votes()
+        self._rotation = Rotation()
         self._local: LocalTraining | None = None
         self._is_forward_early = False
         self._early_forward = EarlyForward(self._before_forward)
@@ -63,6 +65,24 @@ class Manager(replica.Manager):
     def follow(self, local: LocalTraining) -> None:
         """Pass the script's own votes before its first inner step on to DiLoCo or LocalSGD."""
         self._local = local
+
+    def declare_optimizers(self) -> None:
+        """Let the replicas compare all wrapped optimizers, also those that a joiner has not used yet."""
+        state = state_of(self)
+        if not state.beside_training:
+            for optimizer in self._optimizers[self._num_declared :]:
+                for member in members_of(optimizer):
+                    state.declare_optimizer(member, prepare_optimizer_state)
+            self._num_declared = len(self._optimizers)
+
+    def note_turn(self, optimizer: torch.optim.Optimizer) -> None:
+        """Admit no replica in the coming vote, unless it is that of the iteration's last optimizer."""
+        if not self._rotation.is_last(optimizer, len(self._optimizers)):
+            self._refuse_joins()
+
+    def _refuse_joins(self) -> None:
+        with restricted(self, None, admits=False):
+            pass
 
     def _before_forward(self, module: torch.nn.Module) -> None:
         """Begin the step before a forward pass that precedes `zero_grad()`, as the DDP wrapper does.
@@ -107,8 +127,7 @@ class Manager(replica.Manager):
             return True
         before = self.members() if self._votes.num_cast and self.quorum_id else None
         if not self._votes.cast(len(self._optimizers)):
-            with restricted(self, None, admits=False):
-                pass
+            self._refuse_joins()
         is_committed = super().should_commit(timeout)
         if before is not None and not set(self.members()).issubset(before):
             self._warn(_BETWEEN_VOTES)

@@ -17,6 +17,7 @@ import multiprocessing
 import os
 import re
 import signal
+import subprocess
 import sys
 import unittest
 from functools import partial
@@ -39,11 +40,15 @@ HELPERS = ("_test", "_test_utils", "checkpointing.http_transport_bench")
 """The wheel's modules that serve only its tests."""
 
 
-NEEDS_FIXTURES = "diloco_regression_test"
-"""This module's tests fail with torchft too, because the wheel lacks their files. They are not run."""
-RACE = re.compile(r"with_resiliency_\d+_send_recv .*but one failed while connecting")
-"""In this test, the last rank needs no peer, so it may close its group while a peer is still connecting."""
-RACE_ATTEMPTS = 4
+REGRESSION = "diloco_regression_test"
+"""This module compares with files that the wheel lacks. `record_fixtures` lets torchft itself write them."""
+
+
+def record_fixtures(folder):
+    (folder / "test_fixtures").mkdir(exist_ok=True)
+    variables = os.environ | {"WRITE_FIXTURE": "true", "PYTHONPATH": str(folder)}
+    command = [sys.executable, "-m", "unittest", f"torchft.{REGRESSION}"]
+    subprocess.run(command, env=variables, check=True, stdout=sys.stderr, timeout=7 * LIMIT_S)
 
 
 def translate_fault_hook(torchft):
@@ -156,7 +161,8 @@ def tests_of(suite):
 
 def run(test):
     """Run a test in this process, and return its verdict and the error or the reason for skipping it."""
-    if "local_sgd_integ_test" in test.id():  # Its threads would race to create torch's default group.
+    if re.search(f"local_sgd_integ_test|{REGRESSION}", test.id()):
+        # Its threads would race to create torch's default group.
         torch.distributed.init_process_group(
             "gloo", store=torch.distributed.HashStore(), rank=0, world_size=1
         )
@@ -193,21 +199,9 @@ def run_forked(test, log):
     return verdict
 
 
-def run_despite_race(test, title):
-    """Run a test again if it has failed by `RACE`. The verdict is that of the last attempt.
-
-    Each attempt that has failed by the race gets a line of its own, whose verdict is `race`.
-    """
-    for _ in range(RACE_ATTEMPTS):
-        verdict, why = run_forked(test, f"{title}.txt")
-        if not RACE.search(f"{title} {why}"):
-            break
-        print(json.dumps([title, "race", why]), flush=True)
-    return verdict, why
-
-
 def main():
     folder, pattern = Path(sys.argv[1]), "".join(sys.argv[2:])
+    record_fixtures(folder)
     translate(folder)
     importlib.import_module("torch._dynamo")  # torch would import it within the time limits of some tests.
     with Embedded():  # All lighthouses then share one server.
@@ -221,10 +215,8 @@ def main():
                 continue
             for test in tests_of(unittest.defaultTestLoader.loadTestsFromModule(module)):
                 title = test.id().removeprefix("torchft.")
-                if name == NEEDS_FIXTURES:
-                    print(json.dumps([title, "fail", "the wheel lacks its fixture"]), flush=True)
-                elif title.startswith(f"{name}.") and re.search(pattern, title):
-                    print(json.dumps([title, *run_despite_race(test, title)]), flush=True)
+                if title.startswith(f"{name}.") and re.search(pattern, title):
+                    print(json.dumps([title, *run_forked(test, f"{title}.txt")]), flush=True)
 
 
 if __name__ == "__main__":

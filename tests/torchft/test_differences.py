@@ -147,12 +147,41 @@ def two_optimizers(manager, net):
     return step
 
 
+def in_turns(manager, net):
+    optimizers = [switch.Optimizer(manager, torch.optim.SGD(net[at].parameters(), lr=0.1)) for at in (0, 2)]
+
+    def step():
+        for turn, optimizer in enumerate(optimizers):
+            optimizer.zero_grad()
+            assert manager.current_step() % 2 == turn, "no replica joins between the two turns"
+            net(torch.randn(8, 4)).square().mean().backward()
+            average(manager, net)
+            time.sleep(0.1 * (1 - turn))
+            optimizer.step()
+
+    return step
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("train", [forward_first, two_optimizers])
+def test_a_join_despite_shrink_only_is_named(pair, caplog):
+    def train(manager, net):
+        def step():
+            for turn in range(2):
+                manager.start_quorum(shrink_only=manager.current_step() % 2 == 1 and turn == 1)
+                manager.should_commit()
+
+        return step
+
+    pair(train)
+    assert "has joined in start_quorum(shrink_only=True)" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("train", [forward_first, two_optimizers, in_turns])
 def test_a_replica_joins_whatever_the_order_of_the_calls(pair, train, caplog):
     first, second = pair(train)
     assert first == second
-    assert "torchft" not in " ".join(caplog.messages)
+    assert not [text for text in caplog.messages if "torchft" in text or "diverged" in text]
     assert not torch.nn.modules.module._global_forward_pre_hooks
 
 

@@ -10,6 +10,7 @@ from ftkit.config.torchft import DIRECTORY
 from tests.conftest import install_apart
 from tests.support.alarms import false_alarms
 from tests.support.titan import PACKAGES
+from tests.torchft.packages import DEPENDENCIES
 
 pytestmark = [
     *(pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(1800)),
@@ -20,17 +21,7 @@ pytestmark = [
 
 SCRIPT = Path(__file__).with_name("titan_script.py")
 STEPS, KILL_AT, SYNC_EVERY, RANKS = 12, 5, 4, range(2)
-TORCHFT = (
-    *(
-        "torchft==0.2.0",
-        "importlib-metadata==8.7.0",
-        "zipp==4.1.2",
-        "opentelemetry-semantic-conventions==0.60b1",
-    ),
-    *(f"opentelemetry-{name}==1.39.1" for name in ("api", "sdk", "proto")),
-    *(f"opentelemetry-exporter-otlp-proto-{name}==1.39.1" for name in ("common", "http")),
-)
-"""The real torchft, which needs an older OpenTelemetry than ftkit's extra."""
+TORCHFT = ("torchft==0.2.0", *DEPENDENCIES)
 
 
 @pytest.fixture(scope="module")
