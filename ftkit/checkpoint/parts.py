@@ -9,6 +9,7 @@ All ranks on the host use the folder, and any of them may delete an old snapshot
 
 from __future__ import annotations
 
+import glob
 import re
 import shutil
 import threading
@@ -125,9 +126,10 @@ class Parts:
         room = shutil.disk_usage(self.root).free
         if mount_type(str(self.root.resolve())) == "tmpfs":
             room = min(room, memory - staged)
-        for path in self.root.rglob("*.safetensors"):
-            with suppress(OSError):  # Another rank is deleting it.
-                room += path.stat().st_size
+        # Another rank may be deleting these folders, which `Path.rglob` does not tolerate.
+        for name in glob.iglob("**/*.safetensors", root_dir=self.root, recursive=True):
+            with suppress(OSError):
+                room += (self.root / name).stat().st_size
         if nbytes > _MOST_USED * room:
             raise self._lack(
                 f"snapshots need {nbytes / _MOST_USED / 1e6:.0f} MB in {self.root.parent}, but its size or "
