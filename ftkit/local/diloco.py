@@ -140,7 +140,9 @@ class DiLoCo:
         self._peers = train_locally(manager, self._allocator)
         is_restored = self._peers.checkpoints is not None or not manager.settings.alone
         outer = [] if self._given is None else self._given.optimizers
-        self._script = ScriptState(self._peers, self._modules, self._steps_since_round, self._inner, outer)
+        self._script = ScriptState(
+            self._peers, self._modules, self._steps_since_round, self._inner, outer, self._restore_schedules
+        )
         self._hidden: dict[torch.Tensor, torch.Tensor | None] = {}
         """The gradients that the optimizers must not see in a dry run; see `ftkit.local.script_state`."""
         self._num_dry = 0
@@ -250,10 +252,10 @@ class DiLoCo:
     def _before_draw(self) -> None:
         if self._hooks and self._rounds.received:
             self._at(LoopPoint.DRAW, self._look_in)
-        self._reach(LoopPoint.DRAW)
+        self._script.reach(LoopPoint.DRAW)
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._reach(LoopPoint.BEFORE_UPDATE)
+        self._script.reach(LoopPoint.BEFORE_UPDATE)
         while self._rounds.state is RoundStage.COPYING:
             with self._waiting():
                 self._rounds.wait_copied()
@@ -272,13 +274,6 @@ class DiLoCo:
         work()
         self._script.point = LoopPoint.OUTSIDE
 
-    def _reach(self, point: LoopPoint) -> bool:
-        """Return whether the script has just caught up with the state that it has received."""
-        has_caught_up = self._script.reach(point)
-        if has_caught_up:
-            self._restore_schedules()
-        return has_caught_up
-
     def _after_step(self, *_: object) -> None:
         # The script may create its loader after the resume, so only the first step shows that it has none.
         if (
@@ -288,7 +283,7 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
-        if self._reach(LoopPoint.AFTER_UPDATE):
+        if self._script.reach(LoopPoint.AFTER_UPDATE):
             self._num_dry += 1
             self._allocator.put_back()
         else:

@@ -69,8 +69,10 @@ class ScriptState:
         since: Callable[[], int],
         inner: Sequence[Optimizer],
         outer: Sequence[Optimizer],
+        after_reload: Callable[[], None],
     ) -> None:
         """`since` returns the number of inner steps that count towards the job's next round."""
+        self._after_reload = after_reload
         self._peers = peers
         self.sharded: list[torch.Tensor] = []
         """One DTensor of each sharding that the model and the state are known to have."""
@@ -180,6 +182,7 @@ class ScriptState:
                 load_object(item, state[name])
         for group, options in zip(groups_of(self._optimizers), pending.options, strict=False):
             group.update(options, params=group["params"])
+        self._after_reload()
         return True
 
 

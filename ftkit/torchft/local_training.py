@@ -13,8 +13,6 @@ from contextlib import ExitStack, suppress
 from types import MethodType
 from typing import Any
 
-import torch
-
 from ftkit.errors import AlreadyFinished, ConfigError
 from ftkit.local import diloco, local_sgd
 from ftkit.manager import Manager, register_with_job, state_of
@@ -70,15 +68,10 @@ class _JoinsInFirstStep(diloco.DiLoCo):
     def _joining(self, step: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(step)
         def join_and_step(_: object, *first: Any, **given: Any) -> Any:
-            if not (self._is_pending and self._join()):
-                return step(*first, **given)
-            # These gradients belong to the weights that this replica had before it received the job's.
-            stale = {parameter: parameter.grad for parameter in self._trained()}
-            _set_gradients(dict.fromkeys(stale))
-            try:
-                return step(*first, **given)
-            finally:
-                _set_gradients(stale)
+            if self._is_pending and self._join():
+                # These gradients belong to the weights that this replica had before it received the job's.
+                self._hide_gradients(self._trained())
+            return step(*first, **given)
 
         return join_and_step
 
@@ -152,11 +145,6 @@ class _JoinsInFirstStep(diloco.DiLoCo):
                 return
             time.sleep(_POLL_S)
             late &= self._peers.registered() or late
-
-
-def _set_gradients(gradients: dict[torch.Tensor, torch.Tensor | None]) -> None:
-    for parameter, gradient in gradients.items():
-        parameter.grad = gradient
 
 
 class DiLoCo(_JoinsInFirstStep):
