@@ -22,9 +22,17 @@ def life(name, steps, writes, start=-1, rank=0):
         ([life("a", ["ba"], {0.5: "line 0"}, start=0)], [0.2], False),
         ([life("a", ["ab"], {1.5: "line 0"}, rank=1)], [], False),
         ([life("a", ["ab"], {1.5: "own/random_states_1.pkl"}, rank=1)], [], True),
+        ([life("b", ["ab"] * 2, {1.5: "own/new/random_states_1.pkl"})], [], True),
+        ([life("b", ["ab"] * 2, {1.5: "own/new/optimizer.bin"})], [], False),
         ([life("a", ["ab"], {0: SETUP}), life("b", ["ab"], {0: SETUP})], [], False),
         ([life("a", ["ab"], {0.5: SETUP}, start=0)], [0.2], False),
     ],
 )
 def test_a_write_is_right_only_on_the_first_member(lives, faults, is_right):
     assert (not [*wrong_writes(lives, {-1}, faults)]) == is_right
+
+
+@pytest.mark.parametrize(("name", "is_right"), [("trainer-0", True), ("trainer-1", False)])
+def test_only_the_first_name_has_rank_zero_in_the_setup_after_a_restart(name, is_right):
+    restarted = life(name, [], {0.5: SETUP}, start=0)
+    assert (not [*wrong_writes([restarted], {-1}, [0.2], ranks_by_name=True)]) == is_right

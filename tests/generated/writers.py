@@ -15,6 +15,8 @@ SETUP = "arguments.txt"
 _OF_SCRIPT = rf"{SETUP}|best\.pt|\d+\.pt"
 WRITTEN = re.compile(rf"{_OF_SCRIPT}|\.?(own|output)[./-].*")
 """The files of the scripts and their frameworks. Any rank of the writer may store a part of the latter."""
+_OF_EACH = re.compile(r"own/.*/random_states_\d+\.pkl")
+"""Accelerate lets each process store its own generators, also under torchrun."""
 
 
 @dataclass(frozen=True)
@@ -29,23 +31,26 @@ class Life:
     writes: list[dict]
 
 
-def wrong_writes(lives: list[Life], fresh_starts: set[int], faults: list[float]) -> Iterator[str]:
+def wrong_writes(
+    lives: list[Life], fresh_starts: set[int], faults: list[float], *, ranks_by_name: bool = False
+) -> Iterator[str]:
     """Describe each write that was another process's duty.
 
     All replicas have started together after the faults in `fresh_starts`. `faults` are the faults' times.
+    With `ranks_by_name`, a restarted `trainer-0` repeats rank 0's setup, as docs/lightning.md describes.
     """
     for start in sorted({life.start for life in lives}):
         writers = [
             one.replica for one in lives for x in one.writes if (one.start, x["name"]) == (start, SETUP)
         ]
-        if len(writers) > (start in fresh_starts):
+        if len(writers) > (start in fresh_starts or (ranks_by_name and writers == ["trainer-0"])):
             yield f"{writers} have written {SETUP} after fault {start}"
     for life in lives:
         for write in life.writes:
             name = write["name"]
             if life.rank and re.fullmatch(rf"{_OF_SCRIPT}|line .*", name):
                 yield f"rank {life.rank} of {life.replica} has written {name}"
-            elif name != SETUP and not _may_write(life, write["time"], faults):
+            elif not (name == SETUP or _OF_EACH.fullmatch(name) or _may_write(life, write["time"], faults)):
                 yield f"{life.replica} has written {name}, but was not the first member"
 
 

@@ -23,6 +23,7 @@ data = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 loader = DataLoader(data, 4, sampler=DistributedSampler(data))
 torch.manual_seed(rank)
 net = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+net[0].scale = 1.0
 optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
 if has("original"):
     model, epochs = nn.parallel.DistributedDataParallel(net, broadcast_buffers=False), range
@@ -55,12 +56,13 @@ for epoch in epochs(3):
             threading.Event().wait()
         for one in optimizers:
             one.zero_grad()
-        hidden = model(batch + own["bank"].mean(0))
+        hidden = model(net[0].scale * batch + own["bank"].mean(0))
         loss = state["head"](hidden).square().mean() + state["uneven_head"](hidden).square().mean()
         loss.backward()
         for one in optimizers:
             one.step()
         own["sum"] += loss.item()
+        net[0].scale += loss.item() / 100  # A layer's attribute is this rank's own too.
         own["bank"].lerp_(batch[0], 0.1)
         state["shadow"]["weight"].lerp_(net[0].weight.detach(), 0.1)
         if rank:
