@@ -136,6 +136,7 @@ def train_with_ftkit(run: Run, node: int) -> None:
         expected_replicas=run.replicas,
         planned_batch=run.system != "shrinking",
         planned_epochs=run.system == "shrinking",
+        join_timeout=5 if len(run.nodes[0]) < run.replicas else None,  # The trace may begin with fewer nodes.
         keeper_log="ERROR",
     )
     loader = DataLoader(own.data, BATCH, sampler=DistributedSampler(own.data, 1, 0, shuffle=False))
