@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median_high
@@ -50,6 +51,7 @@ def measure(spec: Spec, folder: Path, etcd: str) -> tuple[Counter[str], Counter[
     """Return the costs of a step of the port, and of the original."""
     with Job(spec, folder / "ftkit", _PROLOGUE + render.port(spec)) as job:
         job.run(etcd)
+    spec = replace(spec, planned_batch=False)  # The original has no parts.
     with Torchrun(spec, folder / "torch", _PROLOGUE + render.original(spec)) as oracle:
         oracle.run(0, [], [], {}, [])
     return _steady(job.folder), _steady(oracle.folder)

@@ -6,8 +6,9 @@ from dataclasses import replace
 import pytest
 
 from tests.generated import planned, render
+from tests.generated.job import gpus
 from tests.generated.judge import Verdict, judge
-from tests.generated.spec import Fault, Spec, objection
+from tests.generated.spec import FRONTS, Fault, Spec, objection
 from tests.simulation.seeds import commit
 
 KILLED = Spec(planned_batch=True, epochs=2, samples=96, faults=(Fault("kill", 3, absence=4),))
@@ -51,3 +52,14 @@ def test_the_search_fails_only_with_a_planted_bug(bug, etcd_url, tmp_path):
     verdict = judge(KILLED, tmp_path, etcd_url, f"{prologue}{PLANTED.get(bug, '')}\n{render.port(KILLED)}")
     assert (verdict.outcome, verdict.kind) == (("failed", "net") if bug else ("equal", "")), verdict
     assert len(verdict.struck) == 1
+
+
+@pytest.mark.gpu
+@pytest.mark.extended
+@pytest.mark.parametrize("front", FRONTS)
+def test_a_job_on_gpus_equals_its_undisturbed_run(front, etcd_url, tmp_path):
+    """The dropout draws from the GPU's generator, and the frameworks must move the extra batches too."""
+    if len(gpus()) < 2:
+        pytest.skip("needs two GPUs")
+    verdict = judge(replace(KILLED, front=front, device="cuda"), tmp_path, etcd_url)
+    assert (verdict.outcome, verdict.survived) == ("equal", ("kill",)), verdict
