@@ -55,7 +55,7 @@ SCRIPTS = {
 _OWN, _ALL = " ".join(OWN_LOOP), " ".join(FRONTS)
 _RANK, _WORLD = 'int(os.environ.get("RANK", 0))', 'int(os.environ.get("WORLD_SIZE", 1))'
 _IS_MAIN = r"manager.is_checkpoint_writer\(\)|accelerator.is_main_process|fabric.is_global_zero"
-_IS_MAIN += "|trainer.is_global_zero|state.is_world_process_zero"
+_IS_MAIN += "|trainer.is_global_zero|state.is_world_process_zero|args.should_save"
 _LOOP = r"(?m)^(?=for (?:epoch|step) in)"
 _WRITER = "writer|is_main_process|is_global_zero|is_world_process_zero"
 _STATE = r"state=|register_state|register_for_checkpointing|state_dict|`state`"
@@ -218,7 +218,7 @@ MISTAKES = (
         {
             front: ((r"file=log_file\(\)", f"file={_own(front)}lines"), edit)
             for front, edit in _before_training("if MAIN:\n    @lines = log_file()").items()
-            if front != "trainer"  # Each replica is the main one before `train`.
+            if front != "trainer"  # A new writer repeats `on_train_begin`.
         },
     ),
     Mistake(

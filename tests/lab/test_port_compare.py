@@ -207,7 +207,7 @@ def test_every_fix_can_be_worded():
 def test_a_crash_fails_and_gets_a_fix_only_if_one_fits(kind, error, expected):
     run = make(kind)
     run.error = error
-    assert judge(make(), run) == [(Verdict.FAILED, f"step 20: {error}", expected)]
+    assert judge(make(), run) == [(Verdict.FAILED, f"step 20: {error}", advice.worded(expected, ""))]
 
 
 @pytest.mark.parametrize("fields", [{"epoch": lambda s: 3}, {"length": 0}])
@@ -542,7 +542,7 @@ def test_only_a_further_save_after_an_evaluation_is_blamed_on_a_best_score(usual
     assert words in fix(*lose(*runs, "lowest", lambda s: 0.5))
 
 
-@pytest.mark.parametrize(("epoch_length", "words"), [(8, "counters"), (10, "patience")])
+@pytest.mark.parametrize(("epoch_length", "words"), [(8, "counters"), (10, "when the loop ends")])
 def test_a_missed_stop_within_an_epoch_is_blamed_on_a_counter(epoch_length, words):
     base = make(epoch=lambda s: s // epoch_length)
     base.signals.remove(COMPLETE)
@@ -570,7 +570,7 @@ def test_a_divided_pass_without_training_fails_unless_it_may_collect_the_trainin
 def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gathers):
     run = make(Kind.ABSENCE, num_collectives=lambda s: 1)
     run.error = "replica 1 has failed with RuntimeError: The expanded size of the tensor (4) must match"
-    assert ("queue" in fix(make(num_gathered=lambda s: 8 * gathers), run)) == gathers
+    assert ("wrap around" in fix(make(num_gathered=lambda s: 8 * gathers), run)) == gathers
 
 
 @pytest.mark.parametrize(
@@ -580,7 +580,7 @@ def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gat
 )
 def test_a_queue_of_whole_global_batches_is_named_without_a_crash(places, is_named):
     findings = judge(make(num_gathered=lambda s: 8, queue_places=places), make(Kind.ABSENCE))
-    assert [one.verdict for one in findings if "queue" in one.fix] == [Verdict.INCONCLUSIVE] * is_named
+    assert [one.verdict for one in findings if "queue" in one.text] == [Verdict.INCONCLUSIVE] * is_named
 
 
 @pytest.mark.parametrize(("state", "expected"), [({}, "INCONCLUSIVE"), ({"scheduler.last_epoch": "1"}, "OK")])
@@ -681,7 +681,7 @@ def test_a_collective_of_one_number_is_blamed_only_if_the_port_has_kept_it_befor
     assert ("manager.allreduce" in fix(base, reference)) == is_kept
 
 
-@pytest.mark.parametrize(("length", "expected"), [(5, "replace range()"), (99, "your own counters")])
+@pytest.mark.parametrize(("length", "expected"), [(5, "manager.epochs()"), (99, "your own counters")])
 def test_a_single_pass_over_a_prepared_loader_is_not_told_to_replace_its_range(length, expected):
     loop = {"is_counted": lambda s: False, "num_draws": lambda s: 1, "epoch": lambda s: s // length}
     base = make(rates=lambda s: {"rate": str(s)}, **loop)
