@@ -187,9 +187,9 @@ class Manager(DeprecatedManagerNames):
         for a script that has loaded a checkpoint of its own.
 
         With `count="iterations"`, the loop counts as `range` does. Its body may then make several updates,
-        as in a GAN or in PPO, or none, if all replicas skip a batch. ftkit expects as many updates as the
-        longest of the last eight iterations has made. If a replica joins just as an iteration exceeds that
-        number, its further updates are skipped.
+        as in a GAN or in PPO, or none, if all replicas skip a batch. A replica joins between two iterations,
+        whose end ftkit predicts from the last eight. Suppose that those have made at most three updates, and
+        a replica joins during one that makes five. Its fourth and fifth updates are then skipped.
 
         Raises:
             FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.

@@ -10,6 +10,7 @@ run's result, and a fix only if the runs show the cause.
 
 Without the lost replica, the survivors must reach its data, and must not repeat their own while over a
 quarter of a rank's is untrained. A script that has no loader and seeds each step does not need that run.
+With planned_batch, one replica instead trains in place of all, and must reach the same weights.
 
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
 files that the script writes are put back after each run, but its loggers still reach their servers. Give it

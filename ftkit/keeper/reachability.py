@@ -9,6 +9,15 @@ repeated when several attempts to train together fail without committing a step.
 
 This group is considered unreachable only if it can connect to a peer, but the peer cannot connect back. A
 failure in both directions may be a network partition, so no group exits because of it.
+
+A replica that has already trained may hold the only copy of the state, so it exits only if its address is
+certainly wrong and it has trained for less than 10 minutes. An address is certainly wrong if it is on
+loopback, or if the replica cannot connect to it either. Otherwise the replica logs the error and keeps
+training, and its peers wait.
+
+No replica exits if a peer has reached it before. The replicas that can reach each other continue, and the
+others rejoin after the repair. If a firewall rejects connections to a live replica, the peers may take it for
+a killed container and continue without it until it rejoins.
 """
 
 from __future__ import annotations

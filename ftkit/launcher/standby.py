@@ -5,6 +5,8 @@ start of a rank goes through a standby, which first forks its successor, so the 
 
 If a fork is not safe (`forking.py`), the launcher starts new standbys when the replica group trains again.
 Their imports therefore do not slow down the group's own start.
+
+Such a standby pauses its imports while all cores are busy, unless a rank fails meanwhile.
 """
 
 from __future__ import annotations

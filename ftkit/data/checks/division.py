@@ -3,6 +3,13 @@
 A script may need `len(loader)` at once, so the ranks compare their loaders as soon as they have prepared
 them. An iterator can be read only once, so they compare its first batches in the first draw. `verdict.py`
 judges the readings, and `division_policy.py` acts on the result.
+
+Some data cannot be put back: a Python generator, a stream or a sampler that assigns global variables, and an
+installed package's stream that keeps objects in global variables. For such data, the ranks compare the first
+step's batches instead.
+
+A short pass gets a warning with both numbers of batches. That happens if the ranks' batches begin to differ
+later, or if their own seeds may have chosen other samples, as with a weighted sampler.
 """
 
 from __future__ import annotations

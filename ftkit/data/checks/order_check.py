@@ -3,6 +3,18 @@
 After a heal or a resume, a replica compares its fingerprint with the one in the state. In the first step of
 each epoch, the replicas exchange theirs. Both happen just before the vote, because a script may look at a
 batch before it calls `set_epoch`. No other step communicates for this.
+
+The fields of a batch are compared separately. For example, equal labels confirm the order even if the images
+differ. ftkit still warns if one part of a batch differs as a whole, such as one of two zipped streams. It
+also warns if equal indices lead to other entries in the dataset's lists or tensors.
+
+A replica with another order raises `JobMismatch` before its step is committed, and the others train on. It
+only gets a warning in these cases, where the difference may be harmless:
+
+* No two replicas have had matching batches yet, so the data may be random by design.
+* The batches hold only floating-point numbers, all of which an augmentation may change.
+* The stream has persistent workers, whose state ftkit cannot see.
+* The user has changed the sampler before a resume.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Replicas may differ by design, as with data that they draw at random. They therefore read their loaders for a
 trial only if something suggests a difference, and a verdict of shares needs more evidence than in a group.
+
+A difference gets only a warning if chance could explain it. That is always so for a Python generator. If the
+replicas have different seeds, it is also so for tensors, arrays and subsets, even sliced ones.
 """
 
 from __future__ import annotations

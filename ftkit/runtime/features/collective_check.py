@@ -3,6 +3,9 @@
 Such a call still runs, so a loss would silently miss the other replicas' samples. These calls are right, and
 get no warning: those that shard a model within its group, those within an update or a state's callback, and
 those of an evaluation, in which each group reads all samples.
+
+Barriers outside the loop and calls in local training get none either. Nor does a group whose ranks hold
+neither copies of the model nor `DTensor` shards, because the script then divides the model itself.
 """
 
 from __future__ import annotations
