@@ -148,7 +148,8 @@ def run(args: argparse.Namespace) -> int:
             warned.update(result.warnings)
             _report(check, result, found, warnings, as_json=args.json)
             findings += found
-            if any(finding.fix for finding in found):  # The cause is known, so no further run is needed.
+            # If a fix or a refusal has named the cause, no further run is needed.
+            if any(finding.fix for finding in found) or "ftkit's ConfigError" in result.error:
                 break
     word, code = _outcome(findings)
     if not args.json:
