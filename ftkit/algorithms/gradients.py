@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from operator import eq
+from operator import attrgetter, eq
 from typing import Any
 
 import torch
@@ -65,7 +65,9 @@ def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtyp
 
 def _are_plain(grads: list[Any]) -> bool:
     """Return whether all these real gradients exist, and can be copied as they are."""
-    is_dense = {*map(type, grads)} == {torch.Tensor} and {grad.layout for grad in grads} == {torch.strided}
+    is_dense = {*map(type, grads)} == {torch.Tensor} and {*map(attrgetter("layout"), grads)} == {
+        torch.strided
+    }
     return is_dense and not any(map(torch.Tensor.is_neg, grads))
 
 
@@ -179,7 +181,7 @@ class Bucket:
             self._flat = flat = self._allocate()
             self.views = [flat.as_strided(size, stride, offset) for size, stride, offset in self._layout]
         self._is_free = False
-        grads: list[Any] = [parameter.grad for parameter in self.parameters]
+        grads: list[Any] = [*map(attrgetter("grad"), self.parameters)]
         if self._dtype.is_complex or not _are_plain(grads):
             self._make_dense()
             self._copy(divisor)

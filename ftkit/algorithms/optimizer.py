@@ -13,7 +13,7 @@ import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from operator import is_
+from operator import attrgetter, is_
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -431,11 +431,11 @@ class Optimizer(torch.optim.Optimizer):
         No backward hook averages their gradients, so the optimizer has to do that.
         """
         own = parameters_of(self.optimizer)
-        wrapped = [replica.parameters for replica in self._passes.replicas]  # A change replaces the set.
+        wrapped = [*map(attrgetter("parameters"), self._passes.replicas)]  # A change replaces the set.
         seen: list[object] = [*own, *wrapped]
         if len(seen) != len(self._outside[0]) or not all(map(is_, seen, self._outside[0])):
             self._outside = seen, [p for p in own if not any(p in known for known in wrapped)]
-        return [parameter for parameter in self._outside[1] if parameter.requires_grad]
+        return [*filter(attrgetter("requires_grad"), self._outside[1])]
 
     def has_new_gradients(self) -> bool:
         """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""

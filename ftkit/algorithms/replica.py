@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -376,7 +377,7 @@ class Replica:
         arrive at the same buckets, and it cannot know which parameters were trainable earlier.
         """
         averaged = self._model.averaged
-        trained = [parameter.requires_grad for parameter in averaged]
+        trained = [*map(attrgetter("requires_grad"), averaged)]
         if trained != self._trained:
             self._trained = trained
             self._names = {parameter: name for parameter, name in averaged.items() if parameter.requires_grad}
@@ -653,14 +654,14 @@ class Replica:
         assert running is not None, "a pass has begun"
         self._send_rest(running)
         usage = self._count_users(running) if self._finds_unused and self._names else None
-        may_lack = self._model.sparse or not all(bucket.is_complete for bucket in running.buckets)
+        may_lack = self._model.sparse or not all(map(attrgetter("is_complete"), running.buckets))
         unused = [p for p in self._names if p.grad is None] if may_lack and not self._finds_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for parameter in unused:
             self._passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:
             self.buffers.note_flag(is_flagged)
-        sparse = [p for p in self._model.sparse if p.requires_grad]
+        sparse = [*filter(attrgetter("requires_grad"), self._model.sparse)]
         if sparse and not self._runtime.shardings_differ():
             average_sparse(self._manager, sparse)
         if usage is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar
 
 import torch
@@ -131,7 +132,7 @@ def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
 
     torch increments the counter on every in-place operation. A write through `.data` is not counted.
     """
-    return [tensor._version for tensor in tensors]
+    return [*map(attrgetter("_version"), tensors)]
 
 
 def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:

@@ -148,7 +148,8 @@ class Iteration:
     @property
     def is_at_top(self) -> bool:
         """Whether the next update is the first of an iteration, so that a replica may join or leave."""
-        return self.place == 0
+        begun_at = self._begun_at
+        return (self.turns.following if begun_at is None else begun_at) == 0
 
     @property
     def is_out_of_step(self) -> bool:
@@ -161,14 +162,15 @@ class Iteration:
 
     def begin(self, *, can_commit: bool = True) -> None:
         """Record that a step begins. A quorum that cannot commit skips the rest of an iteration."""
-        self._begun_at, self._has_top = self.place, self.turns.has_top
-        self._is_interrupted &= self.place > 0
-        self._skip_if(self.is_out_of_step or (self.place > 0 and not can_commit))
+        self._begun_at = place = self.place
+        self._has_top = self.turns.has_top
+        self._is_interrupted &= place > 0
+        self._skips_from = place if self.is_out_of_step or (place > 0 and not can_commit) else None
 
     def end(self) -> None:
         """Record that the step is over, committed or not, and move to the place that `turns` predicts."""
         was_out_of_step, self._begun_at = self.is_out_of_step, None
-        self._skip_if(was_out_of_step and not self.is_at_top)
+        self._skips_from = self.place if was_out_of_step and not self.is_at_top else None
 
     @property
     def position(self) -> int:

@@ -765,7 +765,7 @@ class Rank:
 
         See `Drift.votes`.
         """
-        return self.plan is not None and self.drift.votes(self.version.step, self.plan, finite=finite)
+        return (plan := self.plan) is not None and self.drift.votes(self.version.step, plan, finite=finite)
 
     def ballot(self, *, ok: bool, ready: Quorum | None, digest: int = 0, taken: int = 0) -> list[int]:
         """Encode this rank's vote on whether to commit the step, as integers for a MAX all-reduce.

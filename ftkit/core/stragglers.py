@@ -142,10 +142,10 @@ class Window(NamedTuple):
     Each field is a median over the replicas, computed after dropping the highest value. If there are two
     middle values, the lower one is used.
     """
-    means: list[float]
-    """The `Summary.mean` of all replicas, in ascending order."""
-    middles: list[float]
-    """The `Summary.middle` of all replicas, in ascending order."""
+    delays_s: dict[Member, float]
+    """By how many seconds per step each replica was slower than the median of the other replicas."""
+    usual_delays_s: dict[Member, float]
+    """The same for each replica's typical step, so that a single long step has no effect."""
     veto: bool = False
     """Whether any replica objects to removing stragglers from the job at this time."""
 
@@ -153,22 +153,9 @@ class Window(NamedTuple):
         """Return whether a delay of `delay_s` seconds per step is large enough to indicate a straggler."""
         return delay_s >= max(SLOWER * self.typical.low, LEAST_S, LEAST_COST * self.step_s)
 
-    def delay_s(self, member: Member) -> float:
-        """Return by how many seconds per step `member` was slower than the median of the other replicas."""
-        own = self.summaries.get(member)
-        return 0.0 if own is None else _above_others(own.mean, self.means)
-
-    def usual_delay_s(self, member: Member) -> float:
-        """Return by how many seconds a typical step of `member` was slower than those of its peers.
-
-        Unlike `delay_s`, this method ignores outliers, so a single long step has no effect.
-        """
-        own = self.summaries.get(member)
-        return 0.0 if own is None else _above_others(own.middle, self.middles)
-
     def is_suspect(self, member: Member) -> bool:
         """Return whether `member` may be a straggler: its delay is at least half of what counts as slow."""
-        delay_s = max(self.delay_s(member), self.usual_delay_s(member))
+        delay_s = max(self.delays_s.get(member, 0.0), self.usual_delays_s.get(member, 0.0))
         return self.is_delay(2 * delay_s) or self.is_steadily_slow(member)
 
     def is_steadily_slow(self, member: Member) -> bool:
@@ -181,19 +168,18 @@ class Window(NamedTuple):
         return low > self.typical.high and self.is_delay(low - self.typical.low)
 
 
-def _above_others(value: float, ascending: Sequence[float]) -> float:
-    """Return `value` minus the median of the other values in `ascending`.
+def _above_others(values: dict[Member, float]) -> dict[Member, float]:
+    """Return each replica's value minus the median of the other values. A single replica has no entry."""
+    ascending, above = sorted(values.values()), {}
+    low, high = len(values) // 2 - 1, (len(values) - 1) // 2
+    for member, value in values.items() if len(values) > 1 else ():
+        lower = ascending[low + (ascending[low] >= value)]
+        upper = ascending[high + (ascending[high] >= value)]
+        above[member] = value - (lower + upper) / 2
+    return above
 
-    `ascending` must be sorted and must contain `value`.
-    """
-    num = len(ascending)
-    if num < 2:
-        return 0.0
-    lower, upper = (ascending[i + (ascending[i] >= value)] for i in (num // 2 - 1, (num - 1) // 2))
-    return value - (lower + upper) / 2
 
-
-_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), [], [])
+_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), {}, {})
 """A placeholder for a window whose steps were too short to analyze.
 
 It is used when every replica spent less than `LEAST_S` per step on loading data and computing.
@@ -257,9 +243,9 @@ def read_window(reduced: Sequence[int], entries: Sequence[QuorumMember]) -> Wind
         summaries[entries[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6)
     middle = max(0, len(summaries) - 2) // 2
     typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
-    means = sorted(summary.mean for summary in summaries.values())
-    middles = sorted(summary.middle for summary in summaries.values())
-    return Window(reduced[0] / 1e6, summaries, typical, means, middles, bool(reduced[1]))
+    delays_s = _above_others({member: own.mean for member, own in summaries.items()})
+    usual_delays_s = _above_others({member: own.middle for member, own in summaries.items()})
+    return Window(reduced[0] / 1e6, summaries, typical, delays_s, usual_delays_s, bool(reduced[1]))
 
 
 class Detector:
@@ -292,7 +278,7 @@ class Detector:
 
     @staticmethod
     def _was_slow(member: Member, window: Window) -> bool:
-        return window.is_delay(window.delay_s(member))
+        return window.is_delay(window.delays_s.get(member, 0.0))
 
     def measure(self, member: Member, stragglers: Sequence[Member]) -> Straggler:
         """Compute how slow `member` is, how much time it costs the job, and why it is slow.
@@ -321,7 +307,7 @@ def _is_straggler(member: Member, windows: Sequence[Window]) -> bool:
     if len(windows) >= _RECENT - 1 and any(_is_slow_overall(member, windows[-num:]) for num in _POOLED):
         return True
     for num, least_t in _BURSTS:
-        delays = [window.delay_s(member) for window in windows[-num:]]
+        delays = [window.delays_s.get(member, 0.0) for window in windows[-num:]]
         if len(delays) == num and windows[-1].is_delay(mean := fmean(delays)):
             variance = sum((delay - mean) ** 2 for delay in delays) / (num - 1)
             if mean >= least_t * math.sqrt(variance / num):
@@ -334,7 +320,7 @@ def _is_slow_overall(member: Member, windows: Sequence[Window]) -> bool:
 
     Single long steps are ignored.
     """
-    delays = sorted(window.usual_delay_s(member) for window in windows)
+    delays = sorted([window.usual_delays_s.get(member, 0.0) for window in windows])
     delay_s = fmean(delays)
     if not windows[-1].is_delay(_LENIENCE * delay_s) or delays[len(delays) // 5] < delay_s / 4:
         return False  # The delay is too small, or it comes from a short episode.
@@ -432,7 +418,8 @@ def _worth_draining(window: Window, spare: int) -> list[Member]:
     of at least `GAIN`.
     """
     summaries = window.summaries
-    slow = sorted((m for m in summaries if window.is_delay(window.delay_s(m))), key=window.delay_s)[::-1]
+    delays_s = window.delays_s
+    slow = sorted((m for m in delays_s if window.is_delay(delays_s[m])), key=delays_s.__getitem__)[::-1]
     best, best_gain = 0, GAIN
     for num in range(1, min(spare, len(slow)) + 1):
         gone = set(slow[:num])

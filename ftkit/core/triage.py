@@ -86,7 +86,7 @@ class Measurement(NamedTuple):
     @property
     def is_alarming(self) -> bool:
         """Whether the members must exchange their reports."""
-        is_usual = all(math.isfinite(norm) and norm <= self.limit for norm in self.norms)
+        is_usual = all(map(math.isfinite, self.norms)) and max(self.norms, default=0.0) <= self.limit
         return self.is_compared or self.on_probation or not is_usual
 
     @property
@@ -252,7 +252,7 @@ class Triage:
         if reports and not self._applies_to(tuple(reports)):
             self._start(tuple(reports))
         refused = None if begins_iteration else self._refused
-        data = max((report.data for report in reports.values()), default=Data.UNKNOWN)
+        data = max(report.data for report in reports.values()) if reports else Data.UNKNOWN
         if refused not in (None, Data.UNKNOWN) and data is Data.UNKNOWN:
             # The step has drawn nothing, so the batches have not moved, and it is no further attempt.
             finding = Finding(Action.REPEAT if suspects else Action.COMMIT, tuple(suspects))

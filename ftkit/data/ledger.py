@@ -131,7 +131,8 @@ class Ledger:
     @property
     def head(self) -> Place:
         """The place at which the next draw begins."""
-        return (self.after or self.place).skipping(self._agreed)
+        head = self.after or self.place
+        return head.skipping(self._agreed) if self._agreed else head
 
     @property
     def fingerprint(self) -> int:
@@ -159,7 +160,7 @@ class Ledger:
     def lost_without(self, voters: Collection[str]) -> list[Span]:
         """Return the running step's positions that are drawn again if only these replicas vote."""
         present = set(voters)
-        movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
+        movable = [d for d in self.deals if d.mobility is Data.MOVABLE and not present.issuperset(d.takers)]
         return [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
 
     def commit(self, voters: Collection[str]) -> None:

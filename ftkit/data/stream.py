@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 import msgspec
@@ -36,7 +36,10 @@ def mixed(*numbers: int) -> int:
 
 def num_positions(spans: Iterable[Span]) -> int:
     """Return the total number of samples in the given `(start, stop)` ranges."""
-    return sum(stop - start for start, stop in spans)
+    total = 0
+    for start, stop in spans:
+        total += stop - start
+    return total
 
 
 def slice_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
@@ -73,10 +76,13 @@ def _part_of(spans: tuple[Span, ...], num_slots: int, i: int, least: int = 1) ->
 
     Each part has at least `least` positions or is empty.
     """
-    num_slots = max(1, min(num_slots, num_positions(spans) // least))
+    if num_slots == 1 and i == 0:
+        return spans
+    num = num_positions(spans)
+    num_slots = max(1, min(num_slots, num // least))
     if i >= num_slots:
         return ()
-    each, rest = divmod(num_positions(spans), num_slots)
+    each, rest = divmod(num, num_slots)
     first = i * each + min(i, rest)
     return slice_spans(spans, first, first + each + (i < rest))
 
@@ -160,7 +166,7 @@ class StreamPosition:
         return StreamPosition(stop, holes, self.num_skipped + number)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Draw:
     """One global batch: the samples that all replicas take together, and how they are divided.
 
@@ -217,7 +223,7 @@ class Draw:
         """
         return num_positions(self.batch) < self.size
 
-    @property
+    @cached_property
     def mine(self) -> tuple[Span, ...]:
         """The ranges of samples that this rank trains on.
 
@@ -261,7 +267,7 @@ class Draw:
         batch, after = self.after.take(self.size - is_one_left, self.total)
         return replace(self, batch=batch, after=after)
 
-    @property
+    @cached_property
     def num_parts(self) -> int:
         """The number of micro-batches into which each rank divides its samples.
 

@@ -362,7 +362,7 @@ class BallotBox:
         The messages are read in order of arrival, so that a dead child is noticed immediately.
         """
         if len(self._children) == 1:
-            return [self._read(sock, head, size) for _, sock in self._children]
+            return [self._read(self._children[0][1], head, size)]
         waiting = {sock.fileno(): (rank, sock) for rank, sock in self._children}
         poll = select.poll()
         for fd in waiting:

@@ -376,7 +376,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def call_backend(self, collective: str, /, *args: Any, **named: Any) -> Work:
         """Launch the collective of this name with the arguments of torch's own process groups."""
-        kind = collective, _magnitude(args)
+        kind = collective, 0 if self.takes_host_tensors else _magnitude(args)  # Only NCCL minds the size.
         return self._launch(lambda backend: getattr(backend, collective)(*args, **named), kind)
 
     def allreduce(

@@ -231,7 +231,7 @@ class Features:
 
     def call(self, hook: Event) -> None:
         """Call each feature's version of `hook`."""
-        for feature in self.using(hook):
+        for feature in self._users.get(hook) or self.using(hook):
             getattr(feature, hook.__name__)()
 
     @contextmanager

@@ -128,7 +128,8 @@ class ProgressReporter:
 
     def _go_on(self) -> None:
         self._now.pending, self._now.blocked, self._now.since = 0, False, time.monotonic()
-        self._write()
+        if (writer := self._writer) is not None:
+            writer.write(self._now)
 
     def _write(self) -> None:
         if self._writer is not None:

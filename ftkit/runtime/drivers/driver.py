@@ -33,6 +33,11 @@ _AVERAGED_LATE = (
     "clip_grad_value_, they are clipped BEFORE they are averaged, which trains a different model. Use "
     "ftkit.clip_grad_norm_, or call ftkit.average_gradients before you clip"
 )
+_IS_LOCAL = (
+    "the script began a step or an all-reduce through the Manager, but LocalSGD and DiLoCo communicate on a "
+    "thread of their own. Remove calls such as manager.start_step() and manager.allreduce() from the "
+    "training loop"
+)
 
 
 class StepDriver:
@@ -101,8 +106,10 @@ class StepDriver:
         This does not begin a step. With `may_rehearse`, the first call may only copy the state and begin a
         rehearsal. The state is then replaced once more, so the caller must not keep its position.
         """
-        self._refuse_in_local_training()
-        self.join_job()
+        if self.is_local:
+            raise FtkitError(_IS_LOCAL)
+        if not self.joined or self._step.committing:
+            self.join_job()
         if not self._timer.thread:
             self.start_timer()
         self._step.passes.updates.close()
@@ -126,7 +133,8 @@ class StepDriver:
         has just called `join`, and relies on the state that it has found. If that quorum has failed since,
         the step fails too.
         """
-        self._refuse_in_local_training()
+        if self.is_local:
+            raise FtkitError(_IS_LOCAL)
         if not (self._step.started or self._step.is_dry):
             self._loop.begin()
             if not has_joined:
@@ -140,8 +148,7 @@ class StepDriver:
 
     def need_step(self) -> None:
         """Begin a step unless one is running."""
-        self._refuse_in_local_training()
-        if not self._step.started:
+        if self.is_local or not self._step.started:  # Local training refuses the call.
             self.start_step()
 
     def should_commit(self) -> bool:
@@ -218,7 +225,8 @@ class StepDriver:
     @contextmanager
     def channel(self) -> Iterator[Channel]:
         """Yield the channel for sums and all-gathers, after joining the job if necessary."""
-        self._refuse_in_local_training()
+        if self.is_local:
+            raise FtkitError(_IS_LOCAL)
         self.finish_update()
         if not self._standing.quorum_id:
             self.join(may_rehearse=False)
@@ -271,19 +279,6 @@ class StepDriver:
         for feature in self._features:
             if not feature.in_local_training:
                 self._features.remove(feature)
-
-    def _refuse_in_local_training(self) -> None:
-        """Raise an error if LocalSGD or DiLoCo is in use.
-
-        These algorithms do all communication on a background thread. The script must not start steps or
-        all-reduces itself.
-        """
-        if self.is_local:
-            raise FtkitError(
-                "the script began a step or an all-reduce through the Manager, but LocalSGD and DiLoCo "
-                "communicate on a thread of their own. Remove calls such as manager.start_step() and "
-                "manager.allreduce() from the training loop"
-            )
 
     def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
         """Record that the model now includes a LocalSGD or DiLoCo synchronization, and run the hooks.

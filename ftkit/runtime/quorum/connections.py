@@ -500,7 +500,8 @@ class Connections:
             with self.script_waits():
                 self.begin_forming()
                 return self.formed()
-        self._await_forming()
+        if self._forming is not None and not self._forming.has_ended:
+            self._await_forming()
         if self._form_error is not None:
             raise self._form_error
         return self.data

@@ -34,5 +34,6 @@ def _locked(method: Callable[..., object]) -> Callable[..., object]:
 
 for _name, _method in inspect.getmembers(Rank, inspect.isfunction):
     # `leaves_now` only reads, and is called under the mailbox's lock, which a signal handler may need.
-    if not _name.startswith("_") and _name != "leaves_now":
+    # `compares` only reads too.
+    if not _name.startswith("_") and _name not in ("leaves_now", "compares"):
         setattr(LockedRank, _name, _locked(_method))

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
@@ -151,7 +152,7 @@ class Quorums:
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replicas that this rank last connected to, in rank order."""
-        return () if self.quorum is None else tuple(entry.replica_id for entry in self.quorum.members)
+        return () if self.quorum is None else tuple(map(attrgetter("replica_id"), self.quorum.members))
 
     def enterable(self) -> Quorum | None:
         """Return the next set of replicas (quorum) if this rank is ready to switch to it, or else None.

@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from functools import cached_property
 from itertools import product
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.distributed.tensor import DTensor, distribute_tensor
@@ -24,6 +25,8 @@ _MOMENTS = ("state1", "state2")
 """The keys of the large tensors in the state of an optimizer of bitsandbytes."""
 _START_AT_ZERO = (torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD)
 """The optimizers whose initial state has only zeros, as scalars or with the layout of the parameter."""
+_needs_closure: WeakKeyDictionary[object, bool] = WeakKeyDictionary()
+"""The answers of `needs_closure` by function. Adapters ask in each step, and reading a signature is slow."""
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -33,8 +36,11 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether `step` requires a closure that reevaluates the loss, as LBFGS does."""
-    parameter = inspect.signature(optimizer.step).parameters.get("closure")
-    return parameter is not None and parameter.default is inspect.Parameter.empty
+    step = getattr(optimizer.step, "__func__", optimizer.step)
+    if step not in _needs_closure:
+        parameter = inspect.signature(step).parameters.get("closure")
+        _needs_closure[step] = parameter is not None and parameter.default is inspect.Parameter.empty
+    return _needs_closure[step]
 
 
 def members_of(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:

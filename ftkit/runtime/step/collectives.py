@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
+from operator import attrgetter
 
 import torch
 from torch.distributed import Work
@@ -44,6 +45,8 @@ Gate = Callable[[Callable[[], bool]], bool]
 
 _LOOK_S, _ALONE_S = timedelta(seconds=0.02), timedelta(seconds=10)
 """How often a wait looks up while other collectives may fail, and while there is none."""
+
+_IS_HELD, _IS_DONE = attrgetter("held"), attrgetter("done")
 
 _SAMPLE = 1024
 """How many elements of a gradient bucket are checked for infinity and NaN.
@@ -315,7 +318,7 @@ class Collectives:
             self._failed(error, generation)
             return
         with self.lock:
-            ended = generation == self._generation and not self.paused and all(c.done for c in calls)
+            ended = generation == self._generation and not self.paused and all(map(_IS_DONE, calls))
         if not ended or (calls and calls[-1].last and not self._gate(lambda: generation == self._generation)):
             return
         squares = _sums_of_squares([call.tensor for call in calls if call.held])
@@ -364,7 +367,7 @@ class Collectives:
 
     def end_backward(self) -> None:
         """Fail the step if the backward pass that has just ended did not send its last gradient bucket."""
-        held = [call for call in tuple(self._calls) if call.held]
+        held = [*filter(_IS_HELD, tuple(self._calls))]
         if held and not held[-1].last:
             self.break_off()
 
@@ -388,7 +391,7 @@ class Collectives:
     def _collect_held(self) -> None:
         """Wait for the gradient buckets of a backward pass, but only if the last bucket has been sent."""
         with self.lock:
-            held = [call for call in self._calls if call.held]
+            held = [*filter(_IS_HELD, self._calls)]
         if held and held[-1].last:
             self.collect(held)
 
@@ -522,7 +525,7 @@ def _waits_in_stream(call: Collective, work: Work) -> bool:
     collectives, and the call launches the second one. Without it, the CPU would wait twice for such a
     bucket. Other buckets do not need the early call.
     """
-    return in_stream_order(work) and (not call.held or isinstance(work, HalvedWork))
+    return (not call.held or isinstance(work, HalvedWork)) and in_stream_order(work)
 
 
 def _sums_of_squares(buckets: list[torch.Tensor]) -> list[float | HostCopy]:

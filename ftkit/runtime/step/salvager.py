@@ -65,7 +65,7 @@ class Salvager:
         Afterwards, either the surviving replicas have restarted the step's all-reduces, or the step has
         failed.
         """
-        if self.busy:
+        if self._requests.unfinished_tasks:
             with self._quorums.connections.script_waits():
                 self._requests.join()
 

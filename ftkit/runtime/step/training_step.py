@@ -218,7 +218,7 @@ class TrainingStep:
         """
         if self.started:
             return
-        if self.committing:
+        if self.rank.phase is Phase.APPLYING:
             self.finish()
         self._salvager.wait_idle()
         self.rank.loop.turns.begin_step()
@@ -325,7 +325,8 @@ class TrainingStep:
 
     def num_copies(self) -> int:
         """Return how many copies of the model take part in the current step."""
-        return self.num_replicas() * self._connections.copies
+        quorum = self.quorums.quorum
+        return 0 if quorum is None else len(quorum.members) * self._connections.copies
 
     @property
     def has_peers(self) -> bool:
@@ -549,14 +550,14 @@ class TrainingStep:
         if self._connections.group_votes is not None:
             agreed = self.agree(agreed)
         results = dict(ballot.results(across, agreed[len(outcome) :]))
-        judges = [feature for feature in self._features.using(Feature.approves) if feature in results]
-        is_approved = not unpack(RankVerdict, agreed).has_failed and all(
-            f.approves(results[f]) for f in judges
-        )
+        is_approved = not unpack(RankVerdict, agreed).has_failed
+        for feature in self._features.using(Feature.approves):
+            is_approved = is_approved and (feature not in results or feature.approves(results[feature]))
         committed = self.rank.conclude(agreed, is_approved=is_approved)
         if committed:
-            for feature, numbers in results.items():
-                feature.read_ballot(numbers)
+            for feature in self._features.using(Feature.read_ballot):
+                if feature in results:
+                    feature.read_ballot(results[feature])
         else:
             self.rank.dispute.lost_step(
                 hash((ballot.position, ballot.digest, self.collectives.num_begun)) >> 2
@@ -606,7 +607,7 @@ class TrainingStep:
 
     def finish(self, error: BaseException | None = None) -> None:
         """Record that the committed update was applied, or that it failed partway with `error`."""
-        if not self.committing:
+        if self.rank.phase is not Phase.APPLYING:
             return
         if error is not None:
             self.rank.broke(f"{type(error).__name__}: {first_line(error)}")
@@ -634,7 +635,7 @@ class TrainingStep:
         """The number of committed steps, including one whose update is being applied."""
         if self.rank.role is Role.REHEARSING and (expected := self.quorums.quorum) is not None:
             return expected.members[0].version.step
-        return max(self.rank.version.step, 0) + int(self.committing)
+        return max(self.rank.version.step, 0) + int(self.rank.phase is Phase.APPLYING)
 
     # -- the replicated state -----------------------------------------------------------------------
 
