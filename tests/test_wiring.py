@@ -49,6 +49,41 @@ def test_the_check_sees_an_open_callback(line):
     assert [*open_callbacks(line)]
 
 
+INSPECTS = re.compile(
+    r"\b(_getframe|_current_frames|currentframe|walk_stack|extract_stack|getclosurevars|getrefcount|setprofile"
+    r"|settrace|get_objects|get_referrers|get_referents|__closure__|__code__|f_back|f_code|f_locals|tb_frame)\b"
+    r"|\binspect\.stack\b|\b(import|from) dis\b"
+)
+
+
+def inspects(source: str) -> bool:
+    """Return whether code, and not just a comment, reads frames, bytecode, closures or the heap."""
+    return INSPECTS.search(ast.unparse(ast.parse(source))) is not None
+
+
+def test_only_the_files_in_the_manual_inspect_the_interpreter():
+    """Do not extend the list. Let the script declare what a feature needs."""
+    page = (ROOT / "docs/internals/process.md").read_text(encoding="utf-8").partition("## Inspection")[2]
+    listed = {
+        name
+        for line in page.splitlines()
+        for name in re.findall(r"`(\S+\.py)`", line.partition(" | ")[0])
+        if line[0] == "|"
+    }
+    found = {
+        str(path.relative_to(ROOT)).removeprefix("ftkit/")
+        for path in sources("ftkit", "transport")
+        if inspects(path.read_text(encoding="utf-8"))
+    }
+    assert found == listed
+    assert len(found) <= 14
+
+
+def test_the_check_sees_an_inspection_under_any_import():
+    assert all(map(inspects, ["from gc import get_objects as f", "import dis as d", "stack()[0].f_locals"]))
+    assert not inspects("import distutils  # sys._getframe()")
+
+
 def test_a_new_hook_replaces_an_old_one():
     hooks = [
         name

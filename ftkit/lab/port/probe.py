@@ -6,7 +6,6 @@ python -m ftkit.lab.port.probe FOLDER train.py --lr 0.1
 from __future__ import annotations
 
 import builtins
-import gc
 import io
 import logging
 import os
@@ -53,7 +52,7 @@ from ftkit.lab.port.records import (
 )
 from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
-from ftkit.lab.port.variables import LIBRARY
+from ftkit.lab.port.variables import LIBRARY, all_objects, is_called_from
 from ftkit.launcher.standby_rank import run_script, use_script_path
 from ftkit.manager import (
     Manager,
@@ -131,8 +130,7 @@ class Probe(Recorder, Feature):
         original(manager, *args, **kwargs | {"replica_id": None})
         self._manager = manager
         manager.on_event(self._note_event)
-        callers = " ".join(frame.filename for frame in traceback.extract_stack())
-        self._framework = next((name for name in _ADAPTERS if f"ftkit/{name}" in callers), "")
+        self._framework = next((name for name in _ADAPTERS if is_called_from(f"ftkit/{name}")), "")
         if self.plan.shares_devices:
             keep_group(manager)
 
@@ -170,7 +168,7 @@ class Probe(Recorder, Feature):
 
     def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
         """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
-        self.update.harmful = original(check, gc.get_objects())
+        self.update.harmful = original(check, all_objects())
         return self.update.harmful
 
     def _scale(self, original: Callable[..., Any], scaler: torch.amp.GradScaler, outputs: object) -> Any:

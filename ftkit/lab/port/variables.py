@@ -33,6 +33,16 @@ def callers() -> list[FrameType]:
     return [frame for frame in frames if frame.f_globals.get("__package__") != __package__]
 
 
+def is_called_from(path: str) -> bool:
+    """Return whether a running function is in a file whose path contains `path`."""
+    return any(path in frame.f_code.co_filename for frame in callers())
+
+
+def all_objects() -> list[object]:
+    """Return all objects that the garbage collector tracks."""
+    return gc.get_objects()
+
+
 def is_script(frame: FrameType) -> bool:
     """Return whether a frame runs the user's code."""
     return not LIBRARY.search(frame.f_code.co_filename)
@@ -50,7 +60,7 @@ def script_objects() -> list[weakref.ref[object]]:
 
     A class with many objects describes samples, and is left out.
     """
-    heap = gc.get_objects()
+    heap = all_objects()
     counts = Counter(map(id, map(type, heap)))
     few = (one for one in heap if counts[id(type(one))] <= _MOST_ITEMS and type(one).__weakrefoffset__)
     return [weakref.ref(one) for one in few if _is_of_script(type(one))]

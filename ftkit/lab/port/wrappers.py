@@ -7,11 +7,11 @@ on the batch that it has drawn, and not on the position in the training.
 from __future__ import annotations
 
 import sys
-import traceback
 from collections.abc import Callable
 from types import FrameType
 
 from ftkit.lab.port.generators import GENERATORS
+from ftkit.lab.port.variables import callers
 
 _PLAIN = {"ftkit", "torch", "torchdata", "accelerate", "lightning", "pytorch_lightning", "tqdm"}
 """The packages whose iterators pass batches on without an augmentation."""
@@ -26,7 +26,7 @@ class Wrappers:
 
     def seed(self, batch: object) -> None:
         """Seed the generators from a batch, if a wrapper is drawing it."""
-        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if _is_wrapper(frame)]
+        frames = [*filter(_is_wrapper, callers())]
         if not frames:
             return
         wrapper = frames[-1]
