@@ -37,18 +37,15 @@ docs/lightning
 docs/transformers
 docs/ray
 docs/torchft
-docs/nvidia-resiliency
 ```
 ```{toctree}
 :caption: Running jobs
 :hidden:
 docs/operations
 docs/torchrun
-docs/sweeps
 docs/schedulers
 docs/one-group
 docs/preemptible
-docs/compose
 docs/network
 docs/gpus
 docs/monitoring

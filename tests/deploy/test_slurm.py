@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import textwrap
+from collections import Counter
 
 import pytest
 
@@ -366,3 +367,30 @@ def test_a_wrong_setting_is_not_requeued(slurm):
         assert slurm.result(0) == ("FAILED", "2:0", 0)
         assert "FTKIT_TIMEOUT=soon" in slurm.log(0)
         (slurm.sandbox.folder / "task-0.log").unlink()
+
+
+PLACE = """
+import os, sys
+place = [os.environ.get(f"FTKIT_{name}", "") for name in ("JOB", "REPLICA_ID", "CHECKPOINT_DIR")]
+with open("places", "a") as file:
+    print(",".join([*place, *sys.argv[1:]]), file=file)
+"""
+
+
+def test_each_command_of_the_manual_starts_its_replicas_as_it_is_printed(slurm):
+    """The script only reports its place, because the commands start up to 96 ranks."""
+    sandbox, block = slurm.sandbox, r"(?m)(?:^    \S.*\n(?:     .*\n)*)+"
+    sweeps = MANUAL.with_name("operations.md").read_text().partition("\n## Sweeps\n")[2].partition("\n## ")[0]
+    recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
+    (sandbox.folder / "replica.sbatch").write_text(recipe)
+    (sandbox.folder / "train.py").write_text(PLACE)
+    sandbox.env["FTKIT_ETCD"] = "http://etcd-1:2379"
+    shapes = []
+    for lines in map(textwrap.dedent, re.findall(block, MANUAL.read_text() + sweeps)):
+        sandbox.run("sbatch" if "#SBATCH" in lines else "bash", input=f"#!/bin/bash\n{lines}")
+        sandbox.wait_until(lambda: not sandbox.run("squeue", "--noheader").stdout, "the jobs end", 600)
+        ranks = Counter((sandbox.folder / "places").read_text().splitlines())
+        (sandbox.folder / "places").unlink()
+        shapes.append((len(ranks), *set(ranks.values())))
+    assert shapes == [(1, 8), (8, 1), (4, 8), (32, 1), (3, 8), (12, 8)], "the replicas, and the ranks of each"
+    assert "Exited with" not in "".join(path.read_text() for path in sandbox.folder.glob("slurm-*.out"))
