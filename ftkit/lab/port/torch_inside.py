@@ -56,7 +56,7 @@ def surround_builtin(owner: object, name: str, wrapper: Callable[..., Any]) -> N
     surround(owner, name, functools.partial(_dispatch, wrapper))
     _OPERATORS.append((owner, name, original, getattr(owner, name)))
     if operator := _builtins._find_builtin(original):  # type: ignore[no-untyped-call]
-        _builtins._register_builtin(getattr(owner, name), operator)  # type: ignore[no-untyped-call]
+        _builtins._register_builtin(getattr(owner, name), operator)
 
 
 def _dispatch(wrapper: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import gc
+import inspect
 import itertools
 import re
 import sys
@@ -70,15 +72,19 @@ def attributes_of(references: list[weakref.ref[object]]) -> Values:
     """Return the values in these objects by the names of their classes. The order of objects is ignored."""
     objects = [one for reference in references if (one := reference()) is not None]
     seen: dict[int, object] = {id(vars(one)): one for one in objects}
-    pairs = (pair for one in objects for pair in _values({**vars(one)}, f"{type(one).__name__}.", seen))
-    return dict(sorted(pairs, key=str))
+    found = (_values({**vars(one)}, f"{type(one).__name__}.", seen, type(one)) for one in objects)
+    return dict(sorted(itertools.chain.from_iterable(found), key=str))
 
 
-def _values(scope: Mapping[Any, Any], path: str, seen: dict[int, object]) -> Iterator[tuple[str, Value]]:
+def _values(
+    scope: Mapping[Any, Any], path: str, seen: dict[int, object], owner: type = object
+) -> Iterator[tuple[str, Value]]:
     if id(scope) in seen or path.count(".") > _DEPTH:
         return
     seen[id(scope)] = scope
     for key, value in [*itertools.islice(scope.items(), _MOST_ITEMS)]:
+        if key in _private_names(owner):
+            continue
         name, kind = f"{path}{key}", type(value)
         if issubclass(kind, int | np.integer | float | np.floating):
             yield name, str(float(value) if issubclass(kind, float | np.floating) else int(value))
@@ -91,10 +97,18 @@ def _values(scope: Mapping[Any, Any], path: str, seen: dict[int, object]) -> Ite
         elif kind is dict and not str(key).startswith("_"):
             yield from _values(value, f"{name}.", seen)
         elif kind in (Namespace, SimpleNamespace) or _is_of_script(kind):
-            yield from _values(vars(value), f"{name}.", seen)
+            yield from _values(vars(value), f"{name}.", seen, kind)
         if issubclass(kind, torch.nn.Module):
             weights = [one for one in value.parameters() if type(one) is torch.nn.Parameter]
             yield name, describe(one.detach().flatten()[:_MOST_ELEMENTS] for one in weights[-1:])
+
+
+@functools.cache
+def _private_names(kind: type) -> set[str]:
+    """Return the private names that a class inherits from a library, as from `Trainer`."""
+    members = (one for base in kind.__mro__ if not _is_of_script(base) for one in vars(base).values())
+    codes = (getattr(inspect.unwrap(one), "__code__", None) for one in filter(inspect.isfunction, members))
+    return {name for code in filter(None, codes) for name in code.co_names if name.startswith("_")}
 
 
 def _is_of_script(kind: type) -> bool:
