@@ -48,7 +48,7 @@ from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
 from ftkit.lab.faults.servers import impossible
 from ftkit.lab.job import Setup
-from ftkit.lab.picture import LIGHT, Mark, as_svg
+from ftkit.lab.picture import LIGHT, FaultMark, as_svg
 
 
 def arguments(argv: list[str] | None = None) -> argparse.Namespace:
@@ -198,7 +198,9 @@ def main(argv: list[str] | None = None) -> int:
         report.ok = report.ok and is_true
     encoded = msgspec.json.encode(report)
     (folder / "report.json").write_bytes(msgspec.json.format(encoded))
-    marks = [Mark(s.at, job.name_of(s.fault), f"{s.text}: {s.longest_pause_s:.2f} s") for s in report.strikes]
+    marks = [
+        FaultMark(s.at, job.name_of(s.fault), f"{s.text}: {s.longest_pause_s:.2f} s") for s in report.strikes
+    ]
     (folder / "pace.svg").write_text(as_svg(job.history, marks, LIGHT), encoding="utf-8")
     print(encoded.decode() if args.json else f"{as_bars(report)}\n{as_text(report)}")
     return 0 if report.ok else 1

@@ -25,7 +25,8 @@ from ftkit.core import events as ev
 from ftkit.core.model import JobConfig, Policy, Quorum, Record
 from ftkit.core.rank import Phase, Rank
 from ftkit.etcd import channel
-from ftkit.etcd.client import Etcd, EtcdSettings, stop_polling
+from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.grpc_inside import stop_polling
 from ftkit.etcd.keys import JobKeys
 from ftkit.keeper.admission import Admission, own_config
 from ftkit.keeper.core_driver import CoreDriver

@@ -2,6 +2,7 @@
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -82,6 +83,20 @@ def test_only_the_files_in_the_manual_inspect_the_interpreter():
 def test_the_check_sees_an_inspection_under_any_import():
     assert all(map(inspects, ["from gc import get_objects as f", "import dis as d", "stack()[0].f_locals"]))
     assert not inspects("import distutils  # sys._getframe()")
+
+
+def test_each_class_has_its_own_name():
+    """Adapters and deprecated names mirror other classes, and the protocol's `Quorum` has a public twin."""
+    mirrors = re.compile(r"/(torchft|compat)[/.]|/lightning/(fabric|__init__)")
+    names = Counter(
+        node.name
+        for path in sources("ftkit", "transport")
+        for node in ast.parse(path.read_text(encoding="utf-8")).body
+        if isinstance(node, ast.ClassDef)
+        and node.name[0] != "_"
+        and not mirrors.search(f"/{path.relative_to(ROOT)}")
+    )
+    assert [name for name, count in names.items() if count > 1] == ["Quorum"]
 
 
 def test_a_new_hook_replaces_an_old_one():

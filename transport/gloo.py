@@ -31,7 +31,7 @@ _due: dict[threading.Thread, float] = {}
 """The helper threads that are running, each with the time at which its wait ends at the latest."""
 
 
-class Message:
+class GlooMessage:
     """One send or receive of host memory, which begins when this object is created."""
 
     def __init__(

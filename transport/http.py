@@ -24,7 +24,7 @@ from transport.closing import Closing
 from transport.compat import DeprecatedHTTPNames
 from transport.errors import SourceError, TransportAborted, TransportError
 from transport.joiner.ask import TROUBLE, ask, checked_body
-from transport.joiner.context import Settings
+from transport.joiner.context import FetchSettings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
 from transport.joiner.offer import OfferFetch
@@ -33,9 +33,9 @@ from transport.near import NearLink
 from transport.source.connection import Limits, Service
 from transport.source.memory import Memory, copy_of
 from transport.source.offer import OFFER, Offered, publication_of
-from transport.source.publication import Board, Publication, Sender
+from transport.source.publication import Publication, Publications, Sender
 from transport.source.routes import proof_of, token_for
-from transport.source.server import Server
+from transport.source.server import SourceServer
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
 from transport.state.folders import open_folder
@@ -114,7 +114,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self._min_rate = min_rate
         self._hides_token = hides_token
         self._same_host = same_host
-        self._board = Board()
+        self._board = Publications()
         self.offer({})
         self.answer: Callable[[str], bytes] = lambda question: b""
         """The function that answers a peer's `ask`. It runs on a server thread, and must return promptly."""
@@ -149,7 +149,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             tls=server_ssl,
             same_host=same_host and server_ssl is None,
         )
-        self._listen = partial(Server, service, self._pool)
+        self._listen = partial(SourceServer, service, self._pool)
         self._scheme = "http" if server_ssl is None else "https"
         self._server, self._host = self._listen(bind=bind, port=port), advertise or bind
 
@@ -363,9 +363,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
 
     def _settings(
         self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
-    ) -> Settings:
+    ) -> FetchSettings:
         _check_token(self._token())
-        return Settings(
+        return FetchSettings(
             make_link=partial(self._make_link, secrets.token_hex(8)),
             pool=self._pool,
             streams=self._streams,

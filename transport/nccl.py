@@ -44,7 +44,7 @@ the operation.
 """
 
 
-class Peers(Protocol):
+class PeerGroup(Protocol):
     """The methods of a process group that a state transfer uses."""
 
     def send(self, tensors: list[torch.Tensor], to: int, tag: int, /) -> Work:
@@ -138,10 +138,10 @@ def _is_nccl(backend: object) -> bool:
 
 
 @dataclass(eq=False, slots=True)
-class Message:
-    """One NCCL send or receive that has been submitted to the `Launcher` thread."""
+class NcclMessage:
+    """One NCCL send or receive that has been submitted to the `MessageThread` thread."""
 
-    launcher: Launcher
+    launcher: MessageThread
     receives: bool
     is_peer_gone: Callable[[], bool]
     pieces: list[torch.Tensor]
@@ -167,14 +167,14 @@ class Message:
         return True
 
 
-class Launcher:
+class MessageThread:
     """The thread that launches and polls all messages of one NCCL process group. All methods are thread-safe.
 
     The thread runs only during transfers. It works on the device's default stream, so the caller must first
     wait for any kernel on another stream that uses a message's memory.
     """
 
-    def __init__(self, peers: Peers, device: torch.device) -> None:
+    def __init__(self, peers: PeerGroup, device: torch.device) -> None:
         if device == torch.device("cuda"):
             device = torch.device("cuda", torch.cuda.current_device())
         self._peers, self.device = peers, device
@@ -182,7 +182,7 @@ class Launcher:
         """Why the process group can no longer send or receive, or None while it works."""
         self._changed = threading.Condition()
         self._writing = threading.Lock()
-        self._queue: deque[Message] = deque()
+        self._queue: deque[NcclMessage] = deque()
         self._num_transfers = 0
         self._receives = self._runs = False
 
@@ -212,10 +212,10 @@ class Launcher:
 
     def submit(
         self, is_peer_gone: Callable[[], bool], pieces: list[torch.Tensor], peer: int, tag: int
-    ) -> Message:
+    ) -> NcclMessage:
         """Queue a message of the current transfer. The message is the concatenation of `pieces`."""
         with self._changed:
-            message = Message(self, self._receives, is_peer_gone, pieces, peer, tag)
+            message = NcclMessage(self, self._receives, is_peer_gone, pieces, peer, tag)
             self._queue.append(message)
             self._changed.notify_all()
         return message
@@ -234,7 +234,7 @@ class Launcher:
             self._changed.notify_all()
 
     def _run(self) -> None:
-        launched: deque[tuple[Message, Work, torch.Tensor | None]] = deque()
+        launched: deque[tuple[NcclMessage, Work, torch.Tensor | None]] = deque()
         buffers: list[torch.Tensor] = []
         try:
             if self.device.type == "cuda":
@@ -261,7 +261,7 @@ class Launcher:
             if self.error is None and self._num_transfers and (not self._queue or num_launched == IN_FLIGHT):
                 self._changed.wait(POLL_S if num_launched else None)
 
-    def _launch(self, message: Message, buffers: list[torch.Tensor]) -> tuple[Work, torch.Tensor | None]:
+    def _launch(self, message: NcclMessage, buffers: list[torch.Tensor]) -> tuple[Work, torch.Tensor | None]:
         """Start one send or receive. Return its `Work` handle and its temporary GPU buffer, or None."""
         tensor, *others = message.pieces
         buffer = None
@@ -280,7 +280,7 @@ class Launcher:
         return begin([tensor], message.peer, message.tag), buffer
 
     def _finish(
-        self, message: Message, work: Work, buffer: torch.Tensor | None, buffers: list[torch.Tensor]
+        self, message: NcclMessage, work: Work, buffer: torch.Tensor | None, buffers: list[torch.Tensor]
     ) -> None:
         """Mark a message as done after its NCCL operation has finished.
 

@@ -65,7 +65,7 @@ running.
 Sock = TypeVar("Sock", bound=socket.socket)
 
 
-class Refused(ConnectionError):
+class HandshakeFailed(ConnectionError):
     """The peer failed to prove that it knows the token, or sent an invalid frame."""
 
 
@@ -215,21 +215,23 @@ def frame(body: bytes) -> bytes:
     TCP has no message boundaries. The length tells the receiver where the message ends.
     """
     if len(body) > MAX_FRAME:
-        raise Refused(f"a message of {len(body)} bytes is longer than the limit of {MAX_FRAME} bytes")
+        raise HandshakeFailed(f"a message of {len(body)} bytes is longer than the limit of {MAX_FRAME} bytes")
     return _LENGTH.pack(len(body)) + body
 
 
 def take_frame(inbox: bytearray, limit: int) -> bytes | None:
     """Remove the first message from `inbox`, the buffer of received bytes, and return the message.
 
-    The result is None if the message has not fully arrived. Raise `Refused` if it is longer than `limit`
-    bytes.
+    The result is None if the message has not fully arrived. Raise `HandshakeFailed` if it is longer than
+    `limit` bytes.
     """
     if len(inbox) < _LENGTH.size:
         return None
     (length,) = _LENGTH.unpack_from(inbox)
     if length > limit:
-        raise Refused(f"the peer announced a message of {length} bytes, but the limit is {limit} bytes")
+        raise HandshakeFailed(
+            f"the peer announced a message of {length} bytes, but the limit is {limit} bytes"
+        )
     end = _LENGTH.size + length
     if len(inbox) < end:
         return None
@@ -272,11 +274,11 @@ class Connection:
         try:
             proof = self.recv(deadline, check)
         except ConnectionError:
-            raise Refused(
+            raise HandshakeFailed(
                 "the server closed the connection: its token differs, or it has just exited"
             ) from None
         if not hmac.compare_digest(proof, prove(token, "server", nonces, hello)):
-            raise Refused("the server does not know the token")
+            raise HandshakeFailed("the server does not know the token")
 
     def send(self, body: bytes) -> None:
         """Send a message; if that fails, shut the connection down and raise OSError."""
@@ -523,7 +525,9 @@ class Server:
             pass
         except BAD_MESSAGE as error:
             # A client that closes without sending anything has only tested whether the port is reachable.
-            is_probe = isinstance(error, ConnectionError) and not (isinstance(error, Refused) or peer.inbox)
+            is_probe = isinstance(error, ConnectionError) and not (
+                isinstance(error, HandshakeFailed) or peer.inbox
+            )
             self._hang_up(peer, str(error), logging.DEBUG if is_probe else logging.INFO)
 
     def _greet(self, peer: Peer, body: bytes) -> None:
@@ -532,7 +536,7 @@ class Server:
             if hmac.compare_digest(body[_NONCE:_PROVEN], prove(token, "caller", nonces, hello)):
                 break
         else:
-            raise Refused("the client's token is wrong")
+            raise HandshakeFailed("the client's token is wrong")
         del self._strangers[peer]
         peer.limit = MAX_FRAME
         peer.token = token

@@ -49,10 +49,10 @@ from transport.api import Progress
 from transport.compat import DeprecatedGroupNames, WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
-from transport.joiner.context import FetchContext, Over, Settings
+from transport.joiner.context import FetchContext, FetchSettings, Over
 from transport.joiner.link import Garbled, Link, Lost
-from transport.joiner.watch import Watch
-from transport.nccl import Batched, Launcher, Peers, device_of
+from transport.joiner.watch import SourceWatch
+from transport.nccl import Batched, MessageThread, PeerGroup, device_of
 from transport.source.memory import Memory
 from transport.source.publication import Content, Sending
 from transport.state.manifest import Manifest
@@ -106,7 +106,7 @@ class Group(DeprecatedGroupNames):
 
     def __init__(
         self,
-        peers: Peers,
+        peers: PeerGroup,
         name: str,
         *,
         rank: int,
@@ -119,7 +119,7 @@ class Group(DeprecatedGroupNames):
             raise ValueError("timeout_s must be positive")
         if device is not None and abort is None:
             raise ValueError("a Group with a `device` uses NCCL and needs an `abort` function; pass `abort`")
-        self.launcher = None if device is None else Launcher(peers, torch.device(device))
+        self.launcher = None if device is None else MessageThread(peers, torch.device(device))
         """The thread that sends and receives on an NCCL group, or None for a group that sends host memory."""
         self.name, self.rank, self.size = name, rank, size
         self.peers, self.timeout_s = peers, timeout_s
@@ -147,7 +147,7 @@ class Group(DeprecatedGroupNames):
         Raises:
             ValueError: the NCCL group has no communicator yet, or `device` does not belong to an NCCL group.
         """
-        peers: Peers = group
+        peers: PeerGroup = group
         device = device_of(group) if device is None else torch.device(device)
         if device is not None:
             peers = Batched.of(group, device, abort)
@@ -191,7 +191,7 @@ class Group(DeprecatedGroupNames):
     def _begin(self, on_host: Callable[..., Work], is_peer_gone: Callable[[], bool]) -> Begin:
         if self.launcher is not None:
             return partial(self.launcher.submit, is_peer_gone)
-        return partial(gloo.Message, on_host, lambda: self.ended, is_peer_gone)
+        return partial(gloo.GlooMessage, on_host, lambda: self.ended, is_peer_gone)
 
     def move(
         self,
@@ -259,7 +259,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
 
     def _settings(
         self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
-    ) -> Settings:
+    ) -> FetchSettings:
         settings, group = super()._settings(deadline_s, progress, reuse), self._group
         if group is None:
             return settings
@@ -292,7 +292,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             source = _request(group, context, link, tag)
             if source is None:
                 return
-            watch = Watch(context, context.reference, link)
+            watch = SourceWatch(context, context.reference, link)
             receive = _receive_on_host if launcher is None else _receive_on_device
             with closing(receive(group, context, group.receiving(watch.is_gone), source, tag)) as received:
                 for nbytes in received:
@@ -342,7 +342,7 @@ def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int |
         answer = checked_body(link, reply, SMALL_BODY)
         if answer and not (answer.isdigit() and int(answer) < group.size):
             raise Garbled("the source reported an invalid rank in the process group")
-    except (Lost, Garbled, Over, wire.Stalled) as error:
+    except (Lost, Garbled, Over, wire.PeerStalled) as error:
         group.abort(f"the request to a source failed, but the source may still be sending: {error!r}")
         raise
     return int(answer) if answer else None

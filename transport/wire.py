@@ -29,7 +29,7 @@ class HeadTooLong(BadHead):
     """The headers of an HTTP request exceed `MAX_HEAD` bytes."""
 
 
-class Stalled(Exception):
+class PeerStalled(Exception):
     """The peer has neither sent nor accepted any data for too long."""
 
 
@@ -78,7 +78,7 @@ def send_some(sock: socket.socket, views: Sequence[memoryview]) -> int:
 
 
 def send_all(sock: socket.socket, data: bytes | memoryview, stall_s: float) -> None:
-    """Send all of `data`; raise `Stalled` if the peer accepts nothing for `stall_s` seconds."""
+    """Send all of `data`; raise `PeerStalled` if the peer accepts nothing for `stall_s` seconds."""
     view = memoryview(data)
     while view:
         try:
@@ -88,11 +88,11 @@ def send_all(sock: socket.socket, data: bytes | memoryview, stall_s: float) -> N
 
 
 def wait_writable(sock: socket.socket, timeout_s: float) -> None:
-    """Wait until a socket is writable; raise `Stalled` after `timeout_s`."""
+    """Wait until a socket is writable; raise `PeerStalled` after `timeout_s`."""
     poll = select.poll()
     poll.register(sock, select.POLLOUT)
     if not poll.poll(min(timeout_s * 1000, 2**31 - 1)):
-        raise Stalled
+        raise PeerStalled
 
 
 def is_gone(sock: socket.socket) -> bool:

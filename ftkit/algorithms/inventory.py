@@ -34,9 +34,9 @@ _SHAPE = attrgetter("shape")
 
 
 class Inventory:
-    """A snapshot of which parameters and submodules a model has.
+    """A record of which parameters and submodules a model has.
 
-    With pipeline parallelism, the snapshot covers the stages on this rank. `is_outdated` tells whether the
+    With pipeline parallelism, the inventory covers the stages on this rank. `is_outdated` tells whether the
     model's structure has changed since.
     """
 
@@ -99,7 +99,7 @@ class Inventory:
         return all(isinstance(p, nn.Parameter) for root in self._roots for p in root.parameters())
 
     def is_intact(self) -> bool:
-        """Return whether a new snapshot would equal this one. This sees more than `is_outdated`.
+        """Return whether a new inventory would equal this one. This sees more than `is_outdated`.
 
         Loading a state may also rename members, change a module's class, or swap the contents of parameters.
         """

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ftkit.checkpoint.manifest import COMMITTED, COMMITTING, MANIFEST, Manifest, dump
+from ftkit.checkpoint.manifest import COMMITTED, COMMITTING, MANIFEST, CheckpointManifest, dump
 from ftkit.checkpoint.reader import Reader
 from ftkit.checkpoint.storage import Storage
 from ftkit.errors import CheckpointDamaged
 
 
-def copy_checkpoint(source: Storage, name: str, manifest: Manifest, target: Storage) -> None:
+def copy_checkpoint(source: Storage, name: str, manifest: CheckpointManifest, target: Storage) -> None:
     """Copy the checkpoint `name` with all its shards into the folder `name` of `target`.
 
     One shard is in memory at a time. The copy is verified before its manifest is written.

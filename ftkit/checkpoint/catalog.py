@@ -14,8 +14,8 @@ from ftkit.checkpoint.manifest import (
     DAMAGED,
     FOLDER,
     MANIFEST,
-    Manifest,
-    Summary,
+    CheckpointManifest,
+    ManifestSummary,
     check,
     checksum,
     is_ours,
@@ -44,7 +44,7 @@ class Checkpoint:
     """A checkpoint as it was found in storage."""
 
     name: str
-    manifest: Manifest | None = field(repr=False)
+    manifest: CheckpointManifest | None = field(repr=False)
     """The manifest, or None if it cannot be read."""
     error: CheckpointDamaged | CheckpointTooNew | None = None
     """The problem that was found by reading the manifest and checking the file sizes, or None.
@@ -126,9 +126,9 @@ class Catalog:
     def __init__(self, storage: Storage, only: str | None = None, *, brief: bool = False) -> None:
         """List the directory of `storage`. With `only`, ignore all checkpoints but the one of that name.
 
-        With `brief`, a manifest may be only a `Summary`.
+        With `brief`, a manifest may be only a `ManifestSummary`.
         """
-        self._kind = Summary if brief else Manifest
+        self._kind = ManifestSummary if brief else CheckpointManifest
         self._storage = storage
         self._only = only
         self._files: dict[str, dict[str, int]] = {}
@@ -162,7 +162,7 @@ class Catalog:
             if checksum(raw) in _valid:
                 manifest = msgspec.json.decode(raw, type=self._kind)
             else:
-                manifest = parse(raw, Manifest, path)
+                manifest = parse(raw, CheckpointManifest, path)
                 check(manifest)
                 note_valid(raw)
         except FileNotFoundError:  # Retention has just deleted it.
@@ -192,7 +192,7 @@ class Catalog:
             if COMMITTED in self.files(name) and MANIFEST not in self.files(name)
         ]
 
-    def find_missing(self, manifest: Manifest) -> CheckpointDamaged | None:
+    def find_missing(self, manifest: CheckpointManifest) -> CheckpointDamaged | None:
         """Return an error if a tensor file that the manifest lists is missing or has the wrong size."""
         for path, shard in manifest.shards.items():
             folder, _, file = path.partition("/")
@@ -205,7 +205,7 @@ class Catalog:
                 return CheckpointDamaged(f"{path} has {size} bytes instead of {shard.size}")
         return None
 
-    def latest_intact(self) -> Manifest | None:
+    def latest_intact(self) -> CheckpointManifest | None:
         """Return the manifest with the highest step among those of undamaged checkpoints, or None."""
         return next((one.manifest for one in map(self.find, self.folders) if one and not one.problem), None)
 
@@ -229,7 +229,7 @@ class Catalog:
 
 
 def _newest_first(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
-    """Sort checkpoints from newest to oldest, by `Manifest.number` and then by step.
+    """Sort checkpoints from newest to oldest, by `CheckpointManifest.number` and then by step.
 
     If a manifest is unreadable, the checkpoint's number is unknown. That checkpoint is placed by its step.
     """

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ftkit.checkpoint.manifest import Manifest
+from ftkit.checkpoint.manifest import CheckpointManifest
 from ftkit.checkpoint.reader import Reader
 from ftkit.errors import CheckpointError, ConfigError
 from transport.state import composite
@@ -47,7 +47,7 @@ class Model:
     """The keys whose shards only their own class could merge."""
 
 
-def find_models(manifest: Manifest) -> dict[str, Model]:
+def find_models(manifest: CheckpointManifest) -> dict[str, Model]:
     """Return the models in a checkpoint, keyed by their paths in the saved state."""
     models: dict[str, Model] = {}
     for rank, state in enumerate(manifest.ranks):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from ftkit.checkpoint.manifest import Finiteness, Index
+from ftkit.checkpoint.manifest import ChunkIndex, Finiteness
 from transport.state.tree import children, join_path
 
 FINITE, INFINITE, NAN = 0, 1, 2
@@ -55,7 +55,7 @@ def worst_value(data: memoryview, dtype: str) -> int:
     return NAN if largest > infinity else INFINITE if largest == infinity else FINITE
 
 
-def judge(indexes: Sequence[Index], previous: Finiteness | None) -> Finiteness:
+def judge(indexes: Sequence[ChunkIndex], previous: Finiteness | None) -> Finiteness:
     """Decide whether the state in `indexes` is finite. `previous` is the record of the last checkpoint.
 
     In trainable parameters and optimizer state, NaN is always a failure, and so is an infinity that is new.

@@ -26,7 +26,7 @@ class Lineage(msgspec.Struct, frozen=True):
     run: int = 0
     """The number that identifies the run. It is 0 for the checkpoints of releases that recorded no run."""
     resumes: tuple[tuple[int, int, int], ...] = ()
-    """The run, `Manifest.number` and step of each checkpoint that the training resumed from, oldest first."""
+    """The run, `number` and step of each checkpoint that the training resumed from, oldest first."""
 
     @staticmethod
     def of(checkpoint: Checkpoint) -> Lineage:

@@ -18,9 +18,9 @@ has its bounds in the name, as in `user/model/0.weight[0:512,0:1024]`. A chunk h
 checksum is XXH3-128. Nothing is pickled.
 
 The manifest is written last, and a checkpoint exists only once its manifest is complete. `manifest.json` has
-the fields of `Manifest`, followed by `checksum`, which covers all other fields. Its `number` is the quorum
-id. Its `info` holds the job's name and directory, the names, shapes and dtypes of the parameters, any PEFT
-adapters, the reason for the checkpoint, and its `lineage`. It also says whether the checkpoint is
+the fields of `CheckpointManifest`, followed by `checksum`, which covers all other fields. Its `number` is the
+quorum id. Its `info` holds the job's name and directory, the names, shapes and dtypes of the parameters, any
+PEFT adapters, the reason for the checkpoint, and its `lineage`. It also says whether the checkpoint is
 `provisional` (writing it deleted no older one), and whether the loop was certain to run another step.
 
 Damage to a reused shard affects all checkpoints that refer to it. A writer therefore reads back the data that
@@ -197,7 +197,7 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
         return {entry.name: found[self.tensors[entry.block].name] for entry in self.tensors}
 
 
-class Index(msgspec.Struct, frozen=True, kw_only=True):
+class ChunkIndex(msgspec.Struct, frozen=True, kw_only=True):
     """A JSON file that lists the tensor slices (chunks) that one process has saved.
 
     Several processes (writers) can each save a part of one rank's state. Each writer produces one index. When
@@ -235,7 +235,7 @@ class Finiteness(msgspec.Struct, frozen=True):
     """The tensors in which such values are normal, each with `finite.INFINITE` or `finite.NAN`."""
 
 
-class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+class CheckpointManifest(msgspec.Struct, frozen=True, kw_only=True):
     """The table of contents of a checkpoint."""
 
     format: int = FORMAT
@@ -255,18 +255,18 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The record of NaN and infinite values, or None in the checkpoints of releases that kept none."""
 
 
-class Summary(Manifest, frozen=True, kw_only=True):
+class ManifestSummary(CheckpointManifest, frozen=True, kw_only=True):
     """A manifest whose ranks are not decoded. They take nearly all the time, and only loading needs them."""
 
     ranks: list[msgspec.Raw]  # type: ignore[assignment]
 
 
-_Document = TypeVar("_Document", Index, Manifest)
+_Document = TypeVar("_Document", ChunkIndex, CheckpointManifest)
 
 
-def dump(document: Index | Manifest) -> bytes:
+def dump(document: ChunkIndex | CheckpointManifest) -> bytes:
     """Serialize an index or a manifest as JSON, with a checksum of its content as the last field."""
-    if isinstance(document, Manifest):  # Only `info` may hold values that are not plain JSON.
+    if isinstance(document, CheckpointManifest):  # Only `info` may hold values that are not plain JSON.
         document = msgspec.structs.replace(
             document, info=msgspec.json.decode(msgspec.json.encode(document.info))
         )
@@ -309,7 +309,7 @@ def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:
         raise CheckpointDamaged(f"{path} is incomplete or not valid: {error}") from error
 
 
-def check(manifest: Manifest) -> None:
+def check(manifest: CheckpointManifest) -> None:
     """Validate a manifest, and raise `MalformedState` if it is invalid.
 
     The chunks must cover every tensor completely. Each chunk must lie within a safetensors file, and each

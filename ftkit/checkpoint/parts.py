@@ -32,7 +32,7 @@ _MOST_USED = 0.9
 """The fraction of the available space that snapshots may take. NCCL and data loaders need /dev/shm too."""
 
 
-class Parts:
+class HostParts:
     """The parts that one replica group has on this host."""
 
     def __init__(self, snapshot_dir: str, location: str, replica_id: str) -> None:

@@ -20,7 +20,7 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from ftkit.checkpoint.manifest import OWN, Chunk, Manifest, RankState, check, checksum
+from ftkit.checkpoint.manifest import OWN, CheckpointManifest, Chunk, RankState, check, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import copy, identity, whole_box
 from ftkit.checkpoint.storage import Storage
@@ -57,7 +57,7 @@ class _Read(NamedTuple):
 class Reader:
     """Loads tensors from one checkpoint. Its methods raise `CheckpointDamaged` if the data is damaged."""
 
-    def __init__(self, storage: Storage, manifest: Manifest) -> None:
+    def __init__(self, storage: Storage, manifest: CheckpointManifest) -> None:
         self._storage, self.manifest = storage, manifest
         self._checked: set[str] = set()
 
@@ -130,7 +130,7 @@ class Reader:
         """Return the bytes that a rank of each replica has saved as its own, by replica id."""
         return self._arrays(self.manifest.ranks[rank].own_chunks())
 
-    def of_rank(self, name: str) -> Manifest:
+    def of_rank(self, name: str) -> CheckpointManifest:
         """Return the manifest with the state of a rank that differs from the first one; see `OF_RANK`."""
         first, prefix = self.manifest.ranks[0], f"{name}/"
         own = [

@@ -50,7 +50,7 @@ _PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class Part(msgspec.Struct, gc=False):
+class SavedPiece(msgspec.Struct, gc=False):
     """The piece of one tensor that this process saves. It consists of consecutive slices (chunks)."""
 
     entry: TensorEntry
@@ -125,16 +125,18 @@ class Share:
         if writer and name and differing is not None:
             whole = [replace(e, name=f"{name}/{e.name}") for e in stored if e.name in differing]
             arrays[name] = msgspec.json.encode(RankState(tree=self.tree, tensors=self.tensors, chunks=[]))
-        self.parts: list[Part] = []
+        self.parts: list[SavedPiece] = []
         end = 0
         for entry, chunks, nbytes in chain(_divide(whole, 0, 1), _divide(divided, writer, writers)):
             tensor = leaves[entry.block].tensor
-            self.parts.append(Part(entry, chunks, tensor, version_of(tensor), nbytes, end))
+            self.parts.append(SavedPiece(entry, chunks, tensor, version_of(tensor), nbytes, end))
             end += nbytes + -nbytes % 16  # This aligns every dtype.
         for key, data in arrays.items():
             entry = own_entry(key, len(data))
             tensor = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-            self.parts.append(Part(entry, [whole_box(entry)], tensor, version_of(tensor), tensor.nbytes, end))
+            self.parts.append(
+                SavedPiece(entry, [whole_box(entry)], tensor, version_of(tensor), tensor.nbytes, end)
+            )
             end += tensor.nbytes
         self.nbytes = end
         memory = storages(learned)
@@ -184,7 +186,7 @@ class Share:
             yield
             wait_for_device(device)
 
-    def _copy(self, part: Part, source: torch.Tensor) -> None:
+    def _copy(self, part: SavedPiece, source: torch.Tensor) -> None:
         start, whole = part.start, whole_box(part.entry)
         if source.is_cuda:
             with suppress(RuntimeError):  # If no more memory can be pinned, the slower copy below is used.

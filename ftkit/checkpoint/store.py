@@ -29,9 +29,9 @@ from ftkit.checkpoint.manifest import (
     FOLDER,
     INDEX,
     MANIFEST,
+    CheckpointManifest,
     Chunk,
-    Index,
-    Manifest,
+    ChunkIndex,
     check,
     checkpoint_name,
     checksum,
@@ -90,7 +90,7 @@ class Receipt(msgspec.Struct, frozen=True):
         return f"rank{self.rank}-writer{self.writer}.json"
 
 
-def _receipt(index: Index, raw: bytes) -> Receipt:
+def _receipt(index: ChunkIndex, raw: bytes) -> Receipt:
     return Receipt(index.rank, index.ranks, index.writer, index.writers, checksum(raw))
 
 
@@ -161,7 +161,7 @@ class CheckpointStore:
         """Raise `ConfigError` if this directory is itself the folder of a checkpoint, under another name."""
         if self._only is None and MANIFEST in self._storage.list():
             with suppress(FileNotFoundError, CheckpointDamaged):
-                manifest = parse(self._storage.read(MANIFEST), Manifest, MANIFEST)
+                manifest = parse(self._storage.read(MANIFEST), CheckpointManifest, MANIFEST)
                 name = max((path.partition("/")[0] for path in manifest.shards), default="step-...")
                 raise ConfigError(
                     f"{self.url} is the folder of a single checkpoint, and has been renamed. Its manifest "
@@ -222,7 +222,7 @@ class CheckpointStore:
         self._storage.write(f"{name}/{receipt.file}", [raw], durable=False)
         return receipt
 
-    def _is_intact(self, base: Manifest, path: str, chunks: list[tuple[Chunk, str]]) -> bool:
+    def _is_intact(self, base: CheckpointManifest, path: str, chunks: list[tuple[Chunk, str]]) -> bool:
         """Verify chunks of the shard at `path`. If they are damaged, mark the checkpoints that use them."""
         try:
             Reader(self._storage, base).verify_chunks(chunks)
@@ -250,7 +250,7 @@ class CheckpointStore:
             with suppress(FileNotFoundError, CheckpointDamaged):  # Its writer has not finished.
                 if path not in known:
                     raw = self._storage.read(path)
-                    known[path] = _receipt(parse(raw, Index, path), raw)
+                    known[path] = _receipt(parse(raw, ChunkIndex, path), raw)
                 found[path] = known[path]
         self._receipts = found
         return list(found.values())
@@ -270,7 +270,7 @@ class CheckpointStore:
         number: int | None = None,
         lineage: Lineage | None = None,
         allowed: Callable[[], bool] = lambda: True,
-        previous: Manifest | None = None,
+        previous: CheckpointManifest | None = None,
     ) -> Checkpoint | None:
         """Complete a checkpoint by writing its manifest, and return the checkpoint.
 
@@ -336,12 +336,12 @@ class CheckpointStore:
             raise refuse_to_save(foreign, self.url)
         self._owned = lineage, owned.union(one.name for one in found if not one.problem)
 
-    def _index(self, name: str, receipt: Receipt) -> Index:
+    def _index(self, name: str, receipt: Receipt) -> ChunkIndex:
         path = f"{name}/{receipt.file}"
         with suppress(FileNotFoundError):
             raw = self._storage.read(path)
             if checksum(raw) == receipt.checksum:
-                return parse(raw, Index, path)
+                return parse(raw, ChunkIndex, path)
         raise CheckpointError(
             f"cannot commit the checkpoint {name}: {path} is missing in {self.url} or has changed. All "
             "replicas must see the same checkpoint_dir, such as a shared file system or an object store"
@@ -546,8 +546,12 @@ def mismatch(checkpoint: Checkpoint, url: str, difference: object) -> Checkpoint
 
 
 def _merge(
-    name: str, indexes: list[Index], number: int, info: dict[str, Any], previous: Manifest | None
-) -> Manifest:
+    name: str,
+    indexes: list[ChunkIndex],
+    number: int,
+    info: dict[str, Any],
+    previous: CheckpointManifest | None,
+) -> CheckpointManifest:
     """Build a checkpoint's manifest by merging the index files of all processes that saved a part.
 
     The indexes must be sorted by rank and then by writer. `previous` belongs to the last checkpoint.
@@ -570,7 +574,7 @@ def _merge(
         chunks = [chunk for one in group for chunk in one.state.chunks]
         states.append(msgspec.structs.replace(group[0].state, chunks=chunks))
     shards = {path: shard for one in indexes for path, shard in one.shards.items()}
-    manifest = Manifest(
+    manifest = CheckpointManifest(
         step=step_of(name),
         number=number,
         time=time.time(),

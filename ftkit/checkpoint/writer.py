@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from ftkit.checkpoint.finite import FINITE, worst_value
-from ftkit.checkpoint.manifest import OWN, Chunk, Index, Manifest, RankState, Shard, checksum
+from ftkit.checkpoint.manifest import OWN, CheckpointManifest, Chunk, ChunkIndex, RankState, Shard, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import Share, merge
 from ftkit.checkpoint.storage import Storage
@@ -45,8 +45,8 @@ class _Staged(msgspec.Struct, frozen=True, gc=False):
 
 
 def write_share(
-    storage: Storage, folder: str, share: Share, base: Manifest | None, is_intact: IsIntact
-) -> Index:
+    storage: Storage, folder: str, share: Share, base: CheckpointManifest | None, is_intact: IsIntact
+) -> ChunkIndex:
     """Write this process's part of a checkpoint into `folder`.
 
     `base` is the manifest of an earlier checkpoint, whose unchanged chunks are reused instead of written
@@ -78,7 +78,7 @@ def write_share(
         state = RankState(tree=share.tree, tensors=share.tensors, chunks=chunks)
     else:
         state = RankState(tree=None, tensors=[], chunks=chunks)
-    return Index(
+    return ChunkIndex(
         rank=share.rank,
         ranks=share.ranks,
         writer=share.writer,
@@ -91,7 +91,9 @@ def write_share(
     )
 
 
-def _find_unchanged(staged: list[_Staged], base: Manifest | None, is_intact: IsIntact) -> list[Chunk | None]:
+def _find_unchanged(
+    staged: list[_Staged], base: CheckpointManifest | None, is_intact: IsIntact
+) -> list[Chunk | None]:
     """Find the chunks that need not be written, because the earlier checkpoint `base` already has them.
 
     The result has one item for each item of `staged`: the old chunk to reuse, or None.

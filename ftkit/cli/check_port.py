@@ -61,9 +61,9 @@ from ftkit.config.values import seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.lab.port.compare import MIN_UPDATES
-from ftkit.lab.port.findings import Finding, Verdict
-from ftkit.lab.port.records import Run
-from ftkit.lab.port.runs import LOG, Check
+from ftkit.lab.port.findings import Finding, Gravity
+from ftkit.lab.port.records import PortRun
+from ftkit.lab.port.runs import LOG, PortCheck
 from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.guardian import die_with_parent
 from ftkit.launcher.spec import command_line
@@ -82,7 +82,7 @@ exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid comm
 3 if the check is inconclusive, because important values could not be compared.
 """
 _SETTINGS = ("planned_batch", "planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
-_OUTCOMES = {Verdict.FAILED: ("FAILED", 1), Verdict.INCONCLUSIVE: ("inconclusive", 3)}
+_OUTCOMES = {Gravity.FAILED: ("FAILED", 1), Gravity.INCONCLUSIVE: ("inconclusive", 3)}
 _PROGRESS_S = 15
 """The time between two lines of progress in an output that is no terminal."""
 
@@ -128,7 +128,7 @@ def run(args: argparse.Namespace) -> int:
         for number in (signal.SIGTERM, signal.SIGHUP):  # These must put the script's files back too.
             stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
         stack.callback(shutil.rmtree, folder / "etcd", ignore_errors=True)
-        check = Check(
+        check = PortCheck(
             script=script,
             reference=reference,
             folder=folder,
@@ -172,7 +172,7 @@ class _Progress:
     def __init__(self) -> None:
         self._began = self._shown = time.monotonic()
 
-    def show(self, run: Run) -> None:
+    def show(self, run: PortRun) -> None:
         now = time.monotonic()
         text = f"  running {run.plan.name}: {run.length} steps, {now - self._began:.0f} s since the start"
         if sys.stderr.isatty():
@@ -184,14 +184,16 @@ class _Progress:
 
 def _outcome(findings: list[Finding]) -> tuple[str, int]:
     """Return the verdict of some findings, as a word and as an exit code."""
-    return _OUTCOMES.get(min((one.verdict for one in findings), default=Verdict.COMPARED), ("ok", 0))
+    return _OUTCOMES.get(min((one.verdict for one in findings), default=Gravity.COMPARED), ("ok", 0))
 
 
-def _texts(findings: list[Finding], *verdicts: Verdict) -> list[str]:
+def _texts(findings: list[Finding], *verdicts: Gravity) -> list[str]:
     return [*dict.fromkeys(plain(one.text) for one in findings if one.verdict in verdicts)]
 
 
-def _report(check: Check, run: Run, findings: list[Finding], warnings: list[str], *, as_json: bool) -> None:
+def _report(
+    check: PortCheck, run: PortRun, findings: list[Finding], warnings: list[str], *, as_json: bool
+) -> None:
     """Print the new warnings of a run, and then its line."""
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
@@ -210,9 +212,9 @@ def _report(check: Check, run: Run, findings: list[Finding], warnings: list[str]
         "steps": run.length,
         "warnings": warnings,
         "findings": [
-            {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Verdict.COMPARED
+            {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Gravity.COMPARED
         ],
-        "compared": _texts(findings, Verdict.COMPARED),
+        "compared": _texts(findings, Gravity.COMPARED),
     }
     lines = [*(f"warning: {one}" for one in warnings), f"{name:<16} {word:<7} {text}"]
     print(json.dumps(result) if as_json else "\n".join(lines), flush=True)
@@ -220,8 +222,8 @@ def _report(check: Check, run: Run, findings: list[Finding], warnings: list[str]
 
 def _summarize(findings: list[Finding], word: str) -> None:
     """Print what the verdict rests on."""
-    skipped = _texts(findings, Verdict.INCONCLUSIVE, Verdict.NOT_COMPARED)
+    skipped = _texts(findings, Gravity.INCONCLUSIVE, Gravity.NOT_COMPARED)
     skipped += ["whatever follows the failure"] * (word == "FAILED")
-    for title, texts in (("compared", _texts(findings, Verdict.COMPARED)), ("not compared", skipped)):
+    for title, texts in (("compared", _texts(findings, Gravity.COMPARED)), ("not compared", skipped)):
         print(f"{title}:", *texts or ["nothing"], sep="\n    " if texts else " ")
     print(f"verdict: {word}", flush=True)

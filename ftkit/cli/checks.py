@@ -57,7 +57,7 @@ print(json.dumps(found))
 """
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of one check."""
 
     check: str
@@ -66,19 +66,19 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     advice: str = ""
 
 
-def ok(check: str, text: str) -> Finding:
+def ok(check: str, text: str) -> Diagnosis:
     """Return a finding for a check that passed."""
-    return Finding(check=check, status="ok", text=text)
+    return Diagnosis(check=check, status="ok", text=text)
 
 
-def warn(check: str, text: str, advice: str) -> Finding:
+def warn(check: str, text: str, advice: str) -> Diagnosis:
     """Return a finding for a problem that does not prevent training."""
-    return Finding(check=check, status="warn", text=text, advice=advice)
+    return Diagnosis(check=check, status="warn", text=text, advice=advice)
 
 
-def fail(check: str, text: str, advice: str) -> Finding:
+def fail(check: str, text: str, advice: str) -> Diagnosis:
     """Return a finding for a problem that will make training fail."""
-    return Finding(check=check, status="fail", text=text, advice=advice)
+    return Diagnosis(check=check, status="fail", text=text, advice=advice)
 
 
 def release(version: str) -> tuple[int, ...]:
@@ -86,7 +86,7 @@ def release(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.split(r"[^\d.]", version)[0].split(".") if part)
 
 
-def torch_findings() -> list[Finding]:
+def torch_findings() -> list[Diagnosis]:
     """Check that torch and gloo work, and return the results.
 
     The checks run in a subprocess, because importing torch may be slow or crash.
@@ -117,7 +117,7 @@ def allows_numa() -> bool | None:
     return result == 0 or ctypes.get_errno() != errno.EPERM
 
 
-def nccl_abort(environ: Mapping[str, str], has_numa: bool | None) -> Finding:
+def nccl_abort(environ: Mapping[str, str], has_numa: bool | None) -> Diagnosis:
     """Check for the settings that take cuMem host memory from NCCL, whose abort then waits for its host."""
     effect = "so NCCL's abort waits for a frozen rank on this host, and keeps its memory meanwhile"
     for name in ("NCCL_CUMEM_ENABLE", "NCCL_CUMEM_HOST_ENABLE"):
@@ -130,7 +130,7 @@ def nccl_abort(environ: Mapping[str, str], has_numa: bool | None) -> Finding:
     return warn("nccl", f"{why} get_mempolicy, {effect}", advice)
 
 
-def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
+def judge_torch(found: dict[str, object]) -> Iterator[Diagnosis]:
     """Yield check results for torch and gloo, from the output of the subprocess that has tested them."""
     version = str(found.get("torch", ""))
     least = ".".join(map(str, LEAST_TORCH))
@@ -155,7 +155,7 @@ def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
         yield fail("gloo", "this torch was built without gloo", "install an official build of torch")
 
 
-def machine(settings: Settings) -> Iterator[Finding]:
+def machine(settings: Settings) -> Iterator[Diagnosis]:
     """Run the checks of this machine that do not need torch."""
     try:
         yield address(*settings.address_rule.find())
@@ -166,7 +166,7 @@ def machine(settings: Settings) -> Iterator[Finding]:
     yield open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[1], replicas * settings.group_world_size)
 
 
-def open_files(hard: int, ranks: int) -> Finding:
+def open_files(hard: int, ranks: int) -> Diagnosis:
     """Check the hard limit on open files for a job of `ranks` ranks. Trainers raise their soft limit."""
     if hard == resource.RLIM_INFINITY:
         return ok("files", "any number of files may be open")
@@ -176,7 +176,7 @@ def open_files(hard: int, ranks: int) -> Finding:
     return ok("files", f"{hard} files may be open, enough for {(hard - LEAST_FILES) // FILES_PER_RANK} ranks")
 
 
-def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:
+def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Diagnosis:
     """Check that a process can listen on `bind` and be reached at `advertise`."""
     name = "address"
     family = socket.AF_INET6 if ":" in bind else socket.AF_INET
@@ -197,7 +197,7 @@ def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:
     return ok(name, f"can listen on {where} (reachability from other machines was not tested)")
 
 
-def shared_memory(path: Path) -> Finding:
+def shared_memory(path: Path) -> Diagnosis:
     """Check the size of the shared memory that data loader workers need."""
     try:
         usage = shutil.disk_usage(path)

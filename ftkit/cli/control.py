@@ -20,7 +20,7 @@ from typing import TypeVar
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
 from ftkit.core.model import Control, Record
-from ftkit.dashboard.job import Job, decode, read
+from ftkit.dashboard.job import JobView, decode, read
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, Stats, encode
@@ -130,7 +130,7 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
     return found
 
 
-def _others(job: Job, name: str) -> list[str] | None:
+def _others(job: JobView, name: str) -> list[str] | None:
     """Return the other groups that would still hold the training state if the group `name` left.
 
     Groups that are already leaving do not count. The result is None if `name` is the last group that holds
@@ -143,7 +143,7 @@ def _others(job: Job, name: str) -> list[str] | None:
     return others if others or name not in holders else None
 
 
-def holders_of_state(job: Job) -> list[str]:
+def holders_of_state(job: JobView) -> list[str]:
     """Return the live quorum members that hold the newest training state.
 
     These members either joined the quorum with that state or have committed a step in the quorum.

@@ -27,7 +27,7 @@ from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_json
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.values import WILDCARDS, is_loopback
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.feed import JobFeed
 from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, parse_listen
 from ftkit.errors import ConfigError, EtcdUnavailable
 
@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
             if not args.listen:  # A service, in contrast, must keep running in order to report the outage.
                 raise
             print(f"ftkit: {error}; the dashboard keeps trying", file=sys.stderr)
-        with Feed(etcd, settings.job, settings.policy()) as feed:
+        with JobFeed(etcd, settings.job, settings.policy()) as feed:
             if args.terminal:
                 from ftkit.dashboard.terminal import follow
 
@@ -101,20 +101,20 @@ def _check_terminal(args: argparse.Namespace) -> None:
         raise ConfigError("--terminal needs the package rich: pip install 'ftkit[dashboard]'")
 
 
-def _serve(feed: Feed, host: str, port: int, args: argparse.Namespace) -> None:
-    from ftkit.dashboard.server import Server
+def _serve(feed: JobFeed, host: str, port: int, args: argparse.Namespace) -> None:
+    from ftkit.dashboard.server import DashboardServer
 
     try:
-        server = Server(host, port, feed, args.allow_host)
+        server = DashboardServer(host, port, feed, args.allow_host)
     except ConfigError:
         if args.listen:
             raise
         # The default port is taken, probably by another dashboard.
-        server = Server(host, 0, feed, args.allow_host)
+        server = DashboardServer(host, 0, feed, args.allow_host)
     with server:
         _announce(feed.job, host, server.server_port, args)
         while True:
-            feed.snapshot()
+            feed.view()
             time.sleep(1.0)
 
 

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from ftkit.cli.checks import Finding, fail, machine, ok, torch_findings
+from ftkit.cli.checks import Diagnosis, fail, machine, ok, torch_findings
 from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.cli.etcd_checks import etcd_findings
 from ftkit.cli.flags import add_json
@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
     return 1 if counts["fail"] else 0
 
 
-def _all(args: argparse.Namespace) -> Iterator[Finding]:
+def _all(args: argparse.Namespace) -> Iterator[Diagnosis]:
     with ThreadPoolExecutor() as pool:
         # This runs in parallel with the other checks.
         torch = None if args.no_torch else pool.submit(torch_findings)
@@ -89,7 +89,7 @@ def _all(args: argparse.Namespace) -> Iterator[Finding]:
             yield from torch.result()
 
 
-def _settings(settings: Settings) -> Finding:
+def _settings(settings: Settings) -> Diagnosis:
     environ = child_environment()
     given = [v for field in FIELDS for v in field.variables if environ.get(v)]
     source = f"; from the environment: {', '.join(given)}" if given else ""
@@ -100,7 +100,7 @@ def _settings(settings: Settings) -> Finding:
     )
 
 
-def _print(finding: Finding) -> None:
+def _print(finding: Diagnosis) -> None:
     mark = {"ok": "ok  ", "warn": "WARN", "fail": "FAIL"}[finding.status]
     if sys.stdout.isatty() and not child_environment().get("NO_COLOR"):
         mark = f"\x1b[{ {'ok': 32, 'warn': 33, 'fail': 31}[finding.status] }m{mark}\x1b[0m"

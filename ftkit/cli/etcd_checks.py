@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from ftkit.cli.checks import Finding, fail, ok, release, warn
+from ftkit.cli.checks import Diagnosis, fail, ok, release, warn
 from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
 from ftkit.dashboard.text import clip, count
@@ -39,7 +39,7 @@ MOST_OFFSET_S = 2.5
 _LEARNER = "this server is a learner (a non-voting etcd member), so ftkit uses the other endpoints"
 
 
-def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Finding]:
+def etcd_findings(settings: Settings, *, named: bool = True) -> Iterator[Diagnosis]:
     """Check each etcd endpoint and then the cluster as a whole, and yield the findings.
 
     `named` is True if the user specified the endpoints, and False if they are the default.
@@ -79,7 +79,7 @@ def _is_open(endpoint: str) -> bool:
     return True
 
 
-def _embedded(found: str) -> Finding:
+def _embedded(found: str) -> Diagnosis:
     """Test that `ftkit launch` could start an embedded etcd, by starting one and stopping it again."""
     from ftkit.etcd.embedded import HOW_TO_GET_A_NEWER_ONE, HOW_TO_GET_ONE, EtcdServer, find_etcd
 
@@ -96,7 +96,7 @@ def _embedded(found: str) -> Finding:
     return ok("etcd", f"{found}`ftkit launch` can start one for each run: {which}")
 
 
-def reachable(settings: Settings, endpoint: str) -> Finding:
+def reachable(settings: Settings, endpoint: str) -> Diagnosis:
     """Measure the latency of one endpoint, or diagnose why it does not answer."""
     name = f"etcd {endpoint}"
     times = []
@@ -124,7 +124,7 @@ def reachable(settings: Settings, endpoint: str) -> Finding:
     return ok(name, text)
 
 
-def _refused(name: str, settings: Settings, endpoint: str, message: str) -> Finding:
+def _refused(name: str, settings: Settings, endpoint: str, message: str) -> Diagnosis:
     """Explain why etcd has denied access: a certificate problem, or missing or wrong credentials."""
     if "certificate" in message:
         return diagnose(name, settings, endpoint, message)
@@ -136,7 +136,7 @@ def _refused(name: str, settings: Settings, endpoint: str, message: str) -> Find
     return fail(name, message, f"check the password of {settings.etcd_username} and its role ({role})")
 
 
-def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Finding:
+def diagnose(name: str, settings: Settings, endpoint: str, message: str) -> Diagnosis:
     """Diagnose why an endpoint does not answer: DNS, network, port, TLS or etcd itself."""
     url = urlsplit(endpoint)
     host, port = url.hostname or "", url.port or 0
@@ -221,7 +221,7 @@ def _is_own(etcd: Etcd) -> bool:
         return False
 
 
-def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterator[Finding]:
+def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterator[Diagnosis]:
     """Check the servers' status reports: versions, leader, alarms and database size.
 
     `own` is True if ftkit started this etcd.
@@ -259,12 +259,12 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
         yield ok("etcd space", f"{space}, no alarms")
 
 
-def _needs_root(what: str) -> Finding:
+def _needs_root(what: str) -> Diagnosis:
     text = "not checked: etcd shows its status only to its root user, and this port does not serve /metrics"
     return warn(f"etcd {what}", text, "run `ftkit doctor` once as etcd's root user")
 
 
-def judge_version(version: str, *, own: bool = False) -> Finding:
+def judge_version(version: str, *, own: bool = False) -> Diagnosis:
     """Check an etcd server's version.
 
     Some etcd releases can corrupt data after a crash. They are still accepted if ftkit started the server
@@ -286,7 +286,7 @@ def judge_version(version: str, *, own: bool = False) -> Finding:
     return ok(name, version)
 
 
-def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
+def _writes(etcd: Etcd, settings: Settings) -> Iterator[Diagnosis]:
     """Check that the job's keys can be written, and that etcd grants leases as short as `lease_ttl`."""
     lease = 0
     try:
@@ -313,7 +313,7 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
         yield ok("etcd lease", text)
 
 
-def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
+def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Diagnosis]:
     """Check that the job's keys are readable and its live replicas train, and name a replica id in use."""
     from ftkit.dashboard.job import read
     from ftkit.dashboard.status import report
@@ -337,7 +337,7 @@ def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
         yield ok("job", text)
 
 
-def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
+def _clock(settings: Settings, endpoint: str) -> Iterator[Diagnosis]:
     """Compare the local clock with the etcd server's HTTP Date header, which has one-second resolution."""
     before = time.time()
     _, date = metrics.fetch(etcd_settings(settings, timeout_s=PROBE_S), endpoint, "/version")

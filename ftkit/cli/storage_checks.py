@@ -9,7 +9,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 from ftkit.checkpoint.storage import Storage, redact
-from ftkit.cli.checks import Finding, fail, ok, warn
+from ftkit.cli.checks import Diagnosis, fail, ok, warn
 from ftkit.config.paths import escape_path
 from ftkit.errors import FtkitError, StorageError
 
@@ -26,14 +26,14 @@ _SOFT_DELETE = (
 )
 
 
-def storage_finding(url: str | None) -> Finding:
+def storage_finding(url: str | None) -> Diagnosis:
     """Write, list, read and delete a file in the directory `url`, and report the first step that fails."""
     if url is None:
         advice = (
             "pass --checkpoint-dir, even if the script sets it; without it, losing all replicas loses the job"
         )
         return warn(_NAME, "not checked, because checkpoint_dir is not set", advice)
-    found: SimpleQueue[Finding] = SimpleQueue()
+    found: SimpleQueue[Diagnosis] = SimpleQueue()
     threading.Thread(target=lambda: found.put(_check(url)), name="doctor storage", daemon=True).start()
     try:
         return found.get(timeout=LIMIT_S)
@@ -42,7 +42,7 @@ def storage_finding(url: str | None) -> Finding:
         return fail(_NAME, f"{redact(url)} has not answered within {LIMIT_S:g} s", advice)
 
 
-def _check(url: str) -> Finding:
+def _check(url: str) -> Diagnosis:
     try:
         storage = Storage(url)
         with ExitStack() as cleanup:

@@ -21,7 +21,7 @@ import msgspec
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
 from ftkit.dashboard.text import clock
-from ftkit.dashboard.timeline import Moment, Timeline
+from ftkit.dashboard.timeline import JobTimeline, Moment
 from ftkit.errors import ConfigError
 from ftkit.etcd.client import KV, prefix_end
 from ftkit.etcd.watch import Watch, WatchEvent
@@ -57,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError(f"--history must not be negative, got {args.history}")
     settings = settle(args)
     prefix = settings.prefix
-    timeline = Timeline(settings.job, tickets=args.tickets)
+    timeline = JobTimeline(settings.job, tickets=args.tickets)
     inbox: queue.SimpleQueue[list[Moment] | Exception | None] = queue.SimpleQueue()
     """The events and etcd errors that are waiting to be printed. A None item ends the command."""
 

@@ -89,7 +89,7 @@ class AutoInterval:
         return max(LEAST_S, 2 * took_s, cost_s / SHARE)
 
 
-class Schedule:
+class SaveSchedule:
     """Decides when the next periodic checkpoint begins. Each rank has its own instance.
 
     Any rank may ask for a checkpoint, but `due` becomes True only after the requests have been all-reduced.

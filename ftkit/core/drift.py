@@ -15,7 +15,7 @@ from ftkit.core.heal_plan import Plan
 from ftkit.core.model import Quorum
 
 
-class Held(NamedTuple):
+class HeldState(NamedTuple):
     """One replica's input to a comparison of the replicas' training states.
 
     The function `choose` uses these inputs to decide which state is correct.
@@ -36,7 +36,7 @@ class Held(NamedTuple):
     """
 
 
-NOTHING = Held(0, 0)
+NOTHING = HeldState(0, 0)
 _SPOILED = 2**62
 
 
@@ -46,7 +46,7 @@ def digest_of(numbers: Iterable[int]) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little") >> 2 or 1
 
 
-def choose(held: Sequence[Held]) -> int:
+def choose(held: Sequence[HeldState]) -> int:
     """Decide which state is correct when the replicas' states differ, and return its hash.
 
     The majority wins. A tie goes to a finite state, and then to the replica that has trained longest since it
@@ -61,7 +61,7 @@ def choose(held: Sequence[Held]) -> int:
     return min({state.digest for state in held if state.digest}, key=order)
 
 
-def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[Held]) -> Plan:
+def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[HeldState]) -> Plan:
     """Extend a plan for state transfers, so that diverged replicas also receive the correct state.
 
     `made` is the original plan, which is not modified. `held` contains each replica's state hash, in rank
@@ -132,12 +132,12 @@ class Drift:
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 
-    def held(self, digest: int, *, finite: bool = True, place: int = 0) -> Held:
+    def held(self, digest: int, *, finite: bool = True, place: int = 0) -> HeldState:
         """Return what this replica contributes to a comparison of states, given its state hash.
 
         Call this method only if the replica has the newest state version.
         """
-        return Held(digest, self._healed_at if finite else _SPOILED, place)
+        return HeldState(digest, self._healed_at if finite else _SPOILED, place)
 
     def compared(self, made: Plan, replica_id: str) -> None:
         """Record the result of a comparison of state hashes. `made.drifted` lists the diverged replicas."""

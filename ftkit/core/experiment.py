@@ -86,7 +86,7 @@ RULE = {
 }
 
 
-class Verdict(NamedTuple):
+class ExperimentVerdict(NamedTuple):
     """An answer with its evidence."""
 
     relation: Relation
@@ -101,10 +101,12 @@ def short_hash(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
 
 
-def compare(ours: Experiment, theirs: Experiment | None) -> Verdict:
+def compare(ours: Experiment, theirs: Experiment | None) -> ExperimentVerdict:
     """Return whether `ours` is the same experiment as `theirs`, which is None if it was not recorded."""
     if theirs is None:
-        return Verdict(Relation.UNKNOWN, "an earlier release of ftkit has not recorded the experiment")
+        return ExperimentVerdict(
+            Relation.UNKNOWN, "an earlier release of ftkit has not recorded the experiment"
+        )
     tie, options, facts = _tie(ours, theirs), other_options(ours, theirs), _other_facts(ours, theirs)
     reasons = options[:1]
     if facts:
@@ -119,18 +121,18 @@ def compare(ours: Experiment, theirs: Experiment | None) -> Verdict:
             "it is another trial" if _is_other_trial(ours, theirs) else "one of them has --standalone"
         ]
     relation = RULE[tie][2 if options else bool(facts)]
-    return Verdict(
+    return ExperimentVerdict(
         relation, "; ".join(reasons) or ("" if relation is Relation.SAME else tie.value), tie, theirs
     )
 
 
-def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment | None) -> Verdict:
+def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment | None) -> ExperimentVerdict:
     """Compare a start with some live members. `before` is the previous start under its name.
 
     The closest member counts, because a rolling update may be under way.
     """
     if not peers:
-        return Verdict(Relation.SAME)
+        return ExperimentVerdict(Relation.SAME)
     if before is None or before.series not in [peer.series for peer in peers]:
         return _closest(ours, peers)
     ours = replace(ours, is_named=True)  # The job knows this name.
@@ -142,7 +144,7 @@ def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment
 
 def judge_finished(
     ours: Experiment, last: Experiment, before: Experiment | None, *, has_ended: bool
-) -> Verdict:
+) -> ExperimentVerdict:
     """Compare a start with the run that it has found finished.
 
     `last` has recorded the end, and `before` is the start under our name that preceded it. `has_ended` says
@@ -160,7 +162,7 @@ def judge_finished(
     return _closest(replace(ours, is_named=True), [before, last])
 
 
-def judge_checkpoint(ours: Experiment, stored: Experiment | None) -> Verdict:
+def judge_checkpoint(ours: Experiment, stored: Experiment | None) -> ExperimentVerdict:
     """Compare a start with the one that has written a checkpoint into its directory."""
     return compare(for_checkpoint(ours), stored)
 
@@ -197,7 +199,7 @@ def other_options(ours: Experiment, theirs: Experiment) -> list[str]:
     ]
 
 
-def _closest(ours: Experiment, others: Sequence[Experiment]) -> Verdict:
+def _closest(ours: Experiment, others: Sequence[Experiment]) -> ExperimentVerdict:
     return min((compare(ours, other) for other in others), key=lambda verdict: verdict.relation)
 
 

@@ -1,8 +1,8 @@
 """Measure goodput: the fraction of a job's time that goes into successful training steps.
 
-The rest of the time is lost, and is counted by cause. Every replica keeps the totals in a `Ledger`. Every few
-steps, the replicas synchronize the totals in the all-reduce that ends a step. The totals therefore survive
-the loss of a replica. A copy in etcd (`Totals`) survives the loss of all replicas.
+The rest of the time is lost, and is counted by cause. Every replica keeps the totals in a `TimeAccount`.
+Every few steps, the replicas synchronize the totals in the all-reduce that ends a step. The totals therefore
+survive the loss of a replica. A copy in etcd (`Totals`) survives the loss of all replicas.
 
 The module has no clock, I/O or threads.
 """
@@ -36,7 +36,7 @@ The step must take `PAUSE_S` seconds longer than a usual step, and also `PAUSE_F
 extra time then counts as lost.
 """
 NUM_FIELDS = len(CAUSES) + 2
-"""The number of integers in which `Ledger.numbers` encodes the goodput totals for an all-reduce."""
+"""The number of integers in which `TimeAccount.numbers` encodes the goodput totals for an all-reduce."""
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
@@ -141,7 +141,7 @@ class Disruption(NamedTuple):
     """
 
 
-class Ledger:
+class TimeAccount:
     """One replica's running totals of the job's productive time and lost time."""
 
     def __init__(self) -> None:

@@ -33,7 +33,7 @@ The limit applies to the script's work between two steps, and by default to a `M
 
 
 class Activity(NamedTuple):
-    """A snapshot of what the training threads of a replica group are doing, used to detect a hang."""
+    """A record of what the training threads of a replica group are doing, used to detect a hang."""
 
     progress: Mapping[int, object]
     """For each rank, a value that changes whenever its training thread makes progress."""
@@ -50,7 +50,7 @@ class Activity(NamedTuple):
     """The ranks that may be running the script's own work between two steps, such as an evaluation."""
 
 
-class Verdict(Enum):
+class HangAction(Enum):
     """The action to take when a replica group starts to hang, stays hung or recovers."""
 
     HANGS = "exclude the group"
@@ -118,7 +118,7 @@ class HangDetector:
         *,
         is_last_holder: bool,
         leave_within_s: float = math.inf,
-    ) -> Verdict | None:
+    ) -> HangAction | None:
         """Check the replica group for a hang, and return the action to take, or None.
 
         Call this method periodically. `passed_s` is the number of seconds since the previous call.
@@ -133,19 +133,19 @@ class HangDetector:
             # One rank may continue up to its next collective while another rank still hangs.
             if activity.asks:
                 self.hangs = self.is_awaited = False
-                return Verdict.IS_BACK
+                return HangAction.IS_BACK
             self._excluded_s = 0.0 if has_moved or is_last_holder else self._excluded_s + passed_s
             is_due = (
                 self._excluded_s >= min(self.grace_s, leave_within_s) and self.idle_s >= activity.allowed_s
             )
-            return Verdict.STAYS_HUNG if is_due else None
+            return HangAction.STAYS_HUNG if is_due else None
         # If this group was idle only briefly, the peer has waited for another group.
         self.is_awaited = (
             bool(complaint) and (is_new or self.is_awaited) and self.idle_s >= self._patience_s / 2
         )
         self.hangs = self.is_awaited and self.idle_s >= max(self._patience_s, activity.allowed_s)
         self._excluded_s = 0.0
-        return Verdict.HANGS if self.hangs else None
+        return HangAction.HANGS if self.hangs else None
 
     def section_left_s(self, passed_s: float, *, is_missed: bool) -> float:
         """Return for how many more seconds the peers must wait for this group's section, or 0 (I16).

@@ -24,7 +24,7 @@ from ftkit.core.status import Greeting, GroupStatus
 from ftkit.core.turns import Turns
 
 
-class Progress(Enum):
+class IterationProgress(Enum):
     """What the votes of an iteration have decided so far."""
 
     CLOSED = auto()
@@ -37,15 +37,21 @@ class Progress(Enum):
     """Some updates are committed, and others are lost."""
 
 
-_AFTER_COMMIT = {Progress.OPEN: Progress.COMMITTED, Progress.FAILED: Progress.SPOILED}
-_AFTER_FAILURE = {Progress.OPEN: Progress.FAILED, Progress.COMMITTED: Progress.SPOILED}
+_AFTER_COMMIT = {
+    IterationProgress.OPEN: IterationProgress.COMMITTED,
+    IterationProgress.FAILED: IterationProgress.SPOILED,
+}
+_AFTER_FAILURE = {
+    IterationProgress.OPEN: IterationProgress.FAILED,
+    IterationProgress.COMMITTED: IterationProgress.SPOILED,
+}
 
 
 class Iteration:
     """This rank's running iteration, and its place among that iteration's updates."""
 
     def __init__(self) -> None:
-        self.progress = Progress.CLOSED
+        self.progress = IterationProgress.CLOSED
         self.can_undo = False
         self._holders: set[str] = set()
         """The replicas on whose batches the committed updates have trained."""
@@ -72,7 +78,7 @@ class Iteration:
 
     def open(self, *, can_undo: bool) -> None:
         """Begin an iteration. `can_undo` says whether it has a savepoint."""
-        self.progress, self.can_undo = Progress.OPEN, can_undo
+        self.progress, self.can_undo = IterationProgress.OPEN, can_undo
 
     def commit(self) -> bool:
         """Record a committed update, and return whether it completes an iteration without any failure."""
@@ -94,8 +100,11 @@ class Iteration:
 
     def rely_on(self, holders: Collection[str]) -> None:
         """Record that the committed update has trained on the batches of these replicas."""
-        if holders and not self.can_undo and self.progress is not Progress.CLOSED:
-            self.progress, self._holders = Progress.COMMITTED, set()  # It has drawn what earlier ones lost.
+        if holders and not self.can_undo and self.progress is not IterationProgress.CLOSED:
+            self.progress, self._holders = (
+                IterationProgress.COMMITTED,
+                set(),
+            )  # It has drawn what earlier ones lost.
         if self.is_intact:
             self._holders.update(holders)
 
@@ -112,7 +121,7 @@ class Iteration:
     @property
     def is_intact(self) -> bool:
         """Whether the iteration has committed updates, and has lost none."""
-        return self.progress is Progress.COMMITTED
+        return self.progress is IterationProgress.COMMITTED
 
     @property
     def is_repeated(self) -> bool:
@@ -122,16 +131,18 @@ class Iteration:
     @property
     def must_repeat(self) -> bool:
         """Whether the iteration is undone if it ends now. Otherwise any failed updates are skipped."""
-        return self.progress is Progress.FAILED or (self.progress is Progress.SPOILED and self.can_undo)
+        return self.progress is IterationProgress.FAILED or (
+            self.progress is IterationProgress.SPOILED and self.can_undo
+        )
 
     def receive(self) -> None:
         """Record that a heal has replaced the state, and with it the savepoint and the committed updates."""
-        self.progress = Progress.FAILED if self.must_repeat else Progress.CLOSED
+        self.progress = IterationProgress.FAILED if self.must_repeat else IterationProgress.CLOSED
         self.can_undo, self._holders = False, set()
 
     def close(self) -> None:
         """End the iteration."""
-        self.progress, self.can_undo, self._holders = Progress.CLOSED, False, set()
+        self.progress, self.can_undo, self._holders = IterationProgress.CLOSED, False, set()
 
     # -- joining, leaving and staying in step ----------------------------------------------------------
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from enum import Enum, IntEnum
 
 from ftkit.core.dispute import Dispute
-from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
+from ftkit.core.drift import NOTHING, Drift, HeldState, without_drifted
 from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.iteration import Iteration
@@ -77,7 +77,7 @@ class Phase(Enum):
     LEAVING = "leave the job"
 
 
-class Fault(IntEnum):
+class GiveUpReason(IntEnum):
     """Why a replica gives up. The ranks of a group adopt the highest of their values."""
 
     NONE = 0
@@ -200,7 +200,7 @@ class Rank:
         """The step until which this replica blocks joins, because it failed to send its state to a joiner."""
         self.gave_up = ""
         """The reason why this rank has stopped retrying."""
-        self.fault = Fault.NONE
+        self.fault = GiveUpReason.NONE
         self.dispute = Dispute(max_retries)
         self._since: list[int] = []
         """The step from which each member of the quorum has trained without a break."""
@@ -267,7 +267,7 @@ class Rank:
         self.holds_result = False
         self.leave(FINISHED, -math.inf)
 
-    def give_up(self, fault: Fault, why: str) -> None:
+    def give_up(self, fault: GiveUpReason, why: str) -> None:
         """End the quorum, and record that this replica must exit instead of asking for another one."""
         if fault > self.fault:
             self.fault, self.gave_up = fault, why
@@ -415,7 +415,7 @@ class Rank:
         if self.phase is not Phase.MEETING:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
-        if self.lacks_moments:  # The stream ends with its quorum (I5).
+        if self.lacks_moments:  # The late transfer ends with its quorum (I5).
             self.version, self.lacks_moments = BROKEN, False
         if self.quorum.finished_at is not None:
             self._count_discarded_step()
@@ -441,10 +441,11 @@ class Rank:
         self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
             self.give_up(
-                Fault.FAILS, f"this replica caused {self._own_failures} failures in a row: {self.failed}"
+                GiveUpReason.FAILS,
+                f"this replica caused {self._own_failures} failures in a row: {self.failed}",
             )
         elif self._failures > OTHERS * self._max_retries:
-            self.give_up(Fault.FAILS, f"a step failed {self._failures} times in a row: {self.failed}")
+            self.give_up(GiveUpReason.FAILS, f"a step failed {self._failures} times in a row: {self.failed}")
 
     def _is_fault_of_peer(self) -> bool:
         """Return whether a peer is to blame for the last failure, so that it is not counted as a retry.
@@ -553,10 +554,10 @@ class Rank:
         why = (
             f"{', '.join(leavers)} must leave at step {self.plan.version.step}, because {what}: {self.failed}"
         )
-        self.dismiss(leavers, Fault.DISAGREES if differ else Fault.FAILS, why)
+        self.dismiss(leavers, GiveUpReason.DISAGREES if differ else GiveUpReason.FAILS, why)
         return why
 
-    def dismiss(self, leavers: Sequence[str], fault: Fault, why: str) -> None:
+    def dismiss(self, leavers: Sequence[str], fault: GiveUpReason, why: str) -> None:
         """End the quorum, so that the next one forms without `leavers`."""
         if self.replica_id in leavers:
             self.give_up(fault, why)
@@ -671,7 +672,7 @@ class Rank:
         """
         assert self.quorum is not None, "there are members"
         assert self.plan is not None, "the rendezvous has succeeded"
-        held = list(map(Held, numbers[::3], numbers[1::3], numbers[2::3]))
+        held = list(map(HeldState, numbers[::3], numbers[1::3], numbers[2::3]))
         self.plan = made = without_drifted(self.plan, self.quorum, self.replica_id, held)
         self.drift.compared(made, self.replica_id)
         self.phase = Phase.HEALING if made.healing else Phase.READY
@@ -685,7 +686,7 @@ class Rank:
         self.version = BROKEN
 
     def end_heal(self, *, lacks_moments: bool = False) -> None:
-        """Record that the state has been received and verified, perhaps except for a stream of moments."""
+        """Record that the state has been received and verified, perhaps except for the late moments."""
         assert self.plan is not None, "a heal follows a plan"
         self.lacks_moments = lacks_moments
         self.version = self.plan.version

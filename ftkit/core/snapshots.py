@@ -33,7 +33,7 @@ class NewestSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
     """Why the last attempt has failed, or an empty string."""
 
 
-class Stage(Enum):
+class SnapshotStage(Enum):
     """Where a group is in taking a snapshot. A vote ends each stage, so all its ranks are in the same one."""
 
     IDLE = auto()
@@ -50,7 +50,7 @@ class Cycle:
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
         self._next_at = -math.inf
-        self.stage = Stage.IDLE
+        self.stage = SnapshotStage.IDLE
         self.current = BROKEN
         """The version of the snapshot that was begun last."""
         self.complete = BROKEN
@@ -58,28 +58,33 @@ class Cycle:
 
     def ballot(self, now: float, *, busy: bool) -> list[int]:
         """Return whether this rank wants a snapshot, and whether it is still at work on its stage."""
-        return [int(self.stage in (Stage.IDLE, Stage.DUE) and now >= self._next_at), int(busy)]
+        return [
+            int(self.stage in (SnapshotStage.IDLE, SnapshotStage.DUE) and now >= self._next_at),
+            int(busy),
+        ]
 
-    def count(self, reduced: Sequence[int], now: float, *, failed: bool) -> Stage | None:
+    def count(self, reduced: Sequence[int], now: float, *, failed: bool) -> SnapshotStage | None:
         """Take the all-reduced ballots, and return the stage that they have ended with success, if any."""
         wanted, busy = reduced
         stage = self.stage
-        if stage in (Stage.IDLE, Stage.DUE):
-            self.stage = Stage.DUE if wanted and not busy else Stage.IDLE
+        if stage in (SnapshotStage.IDLE, SnapshotStage.DUE):
+            self.stage = SnapshotStage.DUE if wanted and not busy else SnapshotStage.IDLE
             return None
         if busy:
             return None
-        self.stage = Stage.COPYING if stage is Stage.WRITING and not failed else Stage.IDLE
+        self.stage = (
+            SnapshotStage.COPYING if stage is SnapshotStage.WRITING and not failed else SnapshotStage.IDLE
+        )
         if failed:
             self._next_at = now + RETRY_INTERVALS * self._interval_s
             return None
-        if stage is Stage.COPYING:
+        if stage is SnapshotStage.COPYING:
             self.complete = self.current
         return stage
 
     def begin(self, version: Version, now: float) -> None:
         """Record that the snapshot of `version` has begun."""
-        self.stage = Stage.WRITING
+        self.stage = SnapshotStage.WRITING
         self.current = version
         self._next_at = now + self._interval_s
 

@@ -105,7 +105,7 @@ class Straggler(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Summary(NamedTuple):
+class ReplicaTimes(NamedTuple):
     """Statistics on how long one replica took to load data and compute, over one window of steps.
 
     The times are in seconds per step, and do not include waiting for other replicas.
@@ -135,8 +135,8 @@ class Window(NamedTuple):
 
     step_s: float
     """The mean duration of a step, including the waits for peers."""
-    summaries: dict[Member, Summary]
-    typical: Summary
+    summaries: dict[Member, ReplicaTimes]
+    typical: ReplicaTimes
     """The timings of a typical replica, against which the others are compared.
 
     Each field is a median over the replicas, computed after dropping the highest value. If there are two
@@ -179,7 +179,7 @@ def _above_others(values: dict[Member, float]) -> dict[Member, float]:
     return above
 
 
-_QUIET = Window(0.0, {}, Summary(0.0, 0.0, 0.0, 0.0, 0.0), {}, {})
+_QUIET = Window(0.0, {}, ReplicaTimes(0.0, 0.0, 0.0, 0.0, 0.0), {}, {})
 """A placeholder for a window whose steps were too short to analyze.
 
 It is used when every replica spent less than `LEAST_S` per step on loading data and computing.
@@ -209,7 +209,7 @@ class OwnTimes:
         `rank` is this replica's rank, and `size` is the number of replicas. Pass the result of the all-reduce
         to `read_window`.
         """
-        width, own = len(Summary._fields), sorted(self._own)
+        width, own = len(ReplicaTimes._fields), sorted(self._own)
         numbers, num = [0] * (_HEAD + width * min(size, SLOTS)), len(own)
         if num < WINDOW:
             numbers[2] = 1
@@ -231,18 +231,20 @@ def read_window(reduced: Sequence[int], entries: Sequence[QuorumMember]) -> Wind
 
     The result is None if a replica has measured too few steps.
     """
-    width = len(Summary._fields)
+    width = len(ReplicaTimes._fields)
     if reduced[2]:
         return None
     if max(reduced[_HEAD + 2 :: width]) >> _RANK_BITS < LEAST_S * 1e6:
         return _QUIET  # Only steps this short are slowed noticeably by the code below.
-    summaries: dict[Member, Summary] = {}
+    summaries: dict[Member, ReplicaTimes] = {}
     for at in range(_HEAD, len(reduced), width):
         low, high, word, data, fraction = reduced[at : at + width]
         mean, rank = divmod(word, 1 << _RANK_BITS)
-        summaries[entries[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6)
+        summaries[entries[rank][:2]] = ReplicaTimes(
+            low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6
+        )
     middle = max(0, len(summaries) - 2) // 2
-    typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
+    typical = ReplicaTimes(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
     delays_s = _above_others({member: own.mean for member, own in summaries.items()})
     usual_delays_s = _above_others({member: own.middle for member, own in summaries.items()})
     return Window(reduced[0] / 1e6, summaries, typical, delays_s, usual_delays_s, bool(reduced[1]))

@@ -158,7 +158,7 @@ class _Attempt(NamedTuple):
     suspects: tuple[str, ...]
 
 
-class Finding(NamedTuple):
+class StepFinding(NamedTuple):
     """The decision on one attempt at a step."""
 
     action: Action
@@ -190,7 +190,7 @@ class Triage:
         self._scales: dict[str, float] = {}
         """For each member that took part in all recent overflows, the highest loss scale among these."""
         self._muted: tuple[str, ...] = ()
-        self._verdict = Finding(Action.COMMIT)
+        self._verdict = StepFinding(Action.COMMIT)
         """The decision that members must leave, if there is one."""
         self._num_skips = 0
         self._is_trial = False
@@ -210,12 +210,12 @@ class Triage:
         )
         return [self._is_asked_for, digest, -digest]
 
-    def met(self, reduced: Sequence[int], holders: Collection[str]) -> Finding:
+    def met(self, reduced: Sequence[int], holders: Collection[str]) -> StepFinding:
         """Return which members must leave now. `holders` hold the state, and one of them always stays."""
         self.is_on = bool(reduced[0])
         self._is_agreed = reduced[1] == -reduced[2]
         leavers = tuple(name for name in self._verdict.names if name in holders)
-        return Finding(
+        return StepFinding(
             self._verdict.action, leavers if self._is_agreed and len(leavers) < len(holders) else ()
         )
 
@@ -242,7 +242,7 @@ class Triage:
         ends_iteration: bool = True,
         is_repeated: bool = False,
         is_trial: bool = False,
-    ) -> Finding:
+    ) -> StepFinding:
         """Decide on a step that the vote would commit. `reports` is empty if no rank has asked for them.
 
         With several optimizers, a batch is finished only after the step that `ends_iteration`, and only if
@@ -255,9 +255,9 @@ class Triage:
         data = max(report.data for report in reports.values()) if reports else Data.UNKNOWN
         if refused not in (None, Data.UNKNOWN) and data is Data.UNKNOWN:
             # The step has drawn nothing, so the batches have not moved, and it is no further attempt.
-            finding = Finding(Action.REPEAT if suspects else Action.COMMIT, tuple(suspects))
+            finding = StepFinding(Action.REPEAT if suspects else Action.COMMIT, tuple(suspects))
         elif is_trial and data is Data.UNKNOWN and not begins_iteration:
-            finding = Finding(Action.REPEAT)  # Another fault has ended the trial, which is still owed.
+            finding = StepFinding(Action.REPEAT)  # Another fault has ended the trial, which is still owed.
         else:
             finishes = ends_iteration and refused is None and not is_repeated
             finding = self._decide(reports, suspects, finishes=finishes, is_trial=is_trial)
@@ -272,21 +272,23 @@ class Triage:
         *,
         finishes: bool,
         is_trial: bool,
-    ) -> Finding:
+    ) -> StepFinding:
         if is_trial:  # If a member has died in it, its norms show nothing.
             self._attempts += [self._attempt(reports, suspects)] * self._is_trial
             self._takers, self._is_trial = self._members, False
-            return Finding(Action.REPEAT)
+            return StepFinding(Action.REPEAT)
         if not suspects:
             if self._members and finishes:
                 self._note_clean_step(reports)
-            return Finding(Action.COMMIT)
+            return StepFinding(Action.COMMIT)
         whole = combine(reports.values())
         data = whole.data if len(reports) > 1 or whole.data is Data.UNKNOWN else Data.FIXED
         scale = whole.loss_scale
         if scale is None or all(map(math.isfinite, suspects.values())):
             return (
-                self._try(reports, suspects, data) if self.is_on else Finding(Action.COMMIT, tuple(suspects))
+                self._try(reports, suspects, data)
+                if self.is_on
+                else StepFinding(Action.COMMIT, tuple(suspects))
             )
         self._scales = {name: max(self._scales.get(name, 0.0), scale) for name in self._singled_out(suspects)}
         fall = FALL_MOVED if data is Data.MOVABLE else FALL_REPEATED
@@ -297,7 +299,7 @@ class Triage:
             if finding.action is not Action.SKIP or data in (Data.UNKNOWN, Data.FIXED) or scale < 1:
                 return finding
         self._next_batches()  # The scaler skips them, and lowers its scale.
-        return Finding(Action.COMMIT, names, overflows=True)
+        return StepFinding(Action.COMMIT, names, overflows=True)
 
     def _singled_out(self, suspects: Collection[str]) -> Collection[str]:
         """Return the suspects, unless no healthy member is left to compare them with."""
@@ -335,24 +337,24 @@ class Triage:
         stays = num == MOVED and any(name in names for names in self._own_faults())
         return stays or self._scores_now().get(name, 0.0) > SICK_SCORE
 
-    def _try(self, reports: Mapping[str, Measurement], suspects: Collection[str], data: Data) -> Finding:
+    def _try(self, reports: Mapping[str, Measurement], suspects: Collection[str], data: Data) -> StepFinding:
         self._attempts.append(self._attempt(reports, suspects))
         # A script that reads its own data may take other batches in each attempt.
         sick = tuple(name for name in suspects if data is not Data.UNKNOWN and self._is_sick(name))
         if 0 < len(sick) < len(reports):
-            self._verdict = Finding(Action.EXCLUDE, sick)
+            self._verdict = StepFinding(Action.EXCLUDE, sick)
             return self._verdict
         own = self._own_faults()[-1] if data is not Data.UNKNOWN else []
         holders = tuple(name for name in suspects if name not in own)
         has_witness = data is Data.MOVABLE or (data is Data.LENDABLE and self._singled_out(suspects))
         if len(self._attempts) > self._most_faults:
-            return Finding(Action.GIVE_UP, tuple(suspects))
+            return StepFinding(Action.GIVE_UP, tuple(suspects))
         if not holders or len(self._attempts) < (MOVED if has_witness else REPEATED):
             self._move(reports, suspects, data)
-            return Finding(Action.REPEAT, tuple(suspects))
+            return StepFinding(Action.REPEAT, tuple(suspects))
         if has_witness and not own and not suspects_of(reports, is_strict=False):
             self._next_batches()  # The members agree on these norms, and only a strict bound refuses them.
-            return Finding(Action.COMMIT)
+            return StepFinding(Action.COMMIT)
         return self._skip(holders, data, max(reports[name].num_skipped for name in holders))
 
     def _move(self, reports: Mapping[str, Measurement], suspects: Collection[str], data: Data) -> None:
@@ -365,16 +367,16 @@ class Triage:
             self._takers = tuple(swaps.get(name, name) for name in self._members)
             self._is_trial = bool(swaps)
 
-    def _skip(self, holders: tuple[str, ...], data: Data, num_in_lane: int) -> Finding:
+    def _skip(self, holders: tuple[str, ...], data: Data, num_in_lane: int) -> StepFinding:
         if max(self._num_skips, num_in_lane) < self._most_faults:
             self._num_skips += 1
             self._scores = self._scores_now()
             self._attempts = []
             self._muted += holders if data is Data.UNKNOWN else ()
-            return Finding(Action.SKIP, holders)
+            return StepFinding(Action.SKIP, holders)
         if data in (Data.MOVABLE, Data.LENDABLE) or not self._singled_out(holders):
-            return Finding(Action.GIVE_UP, holders)
-        self._verdict = Finding(Action.RETIRE, holders)
+            return StepFinding(Action.GIVE_UP, holders)
+        self._verdict = StepFinding(Action.RETIRE, holders)
         return self._verdict
 
     def _note_clean_step(self, reports: Mapping[str, Measurement]) -> None:
@@ -387,5 +389,5 @@ class Triage:
     def _next_batches(self) -> None:
         self._attempts = []
         self._muted = ()
-        self._verdict = Finding(Action.COMMIT)
+        self._verdict = StepFinding(Action.COMMIT)
         self._takers, self._is_trial = self._members, False

@@ -49,7 +49,7 @@ A later pause is more likely an evaluation.
 """
 
 
-class Fault(msgspec.Struct, kw_only=True, gc=False):
+class FaultEntry(msgspec.Struct, kw_only=True, gc=False):
     """A failure, or a replica's departure on request. Unknown values are None or empty."""
 
     time: float
@@ -78,7 +78,7 @@ class Fault(msgspec.Struct, kw_only=True, gc=False):
     """The time that the job lost. Faults between the same two reports of the goodput share their cost."""
 
 
-class Host(msgspec.Struct, frozen=True):
+class HostFaults(msgspec.Struct, frozen=True):
     """The faults of one host."""
 
     host: str
@@ -86,7 +86,7 @@ class Host(msgspec.Struct, frozen=True):
     cost_s: float
 
 
-class Note(msgspec.Struct, frozen=True, gc=False):
+class NoteEntry(msgspec.Struct, frozen=True, gc=False):
     """An event that is no fault, such as skipped data."""
 
     time: float
@@ -107,11 +107,11 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
     end: float | None
     """The Unix time of the last event."""
     goodput: Goodput | None
-    faults: list[Fault]
-    departures: list[Fault]
-    skipped: list[Note]
-    notes: list[Note]
-    hosts: list[Host]
+    faults: list[FaultEntry]
+    departures: list[FaultEntry]
+    skipped: list[NoteEntry]
+    notes: list[NoteEntry]
+    hosts: list[HostFaults]
     """The hosts with faults, beginning with the one that has most."""
     warnings: Sequence[str]
     """The problems with the log itself, and then each of the trainers' warnings about the result."""
@@ -131,7 +131,7 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
         fault.remarks[:0] = _remarks(fault)
         if fault.host and fault.kind != "left":
             costs[fault.host].append(fault.cost_s)
-    hosts = (Host(host, len(own), round(sum(own), 3)) for host, own in costs.items())
+    hosts = (HostFaults(host, len(own), round(sum(own), 3)) for host, own in costs.items())
     state, reason = story.end()
     return Account(
         job=story.quorum.job,
@@ -150,8 +150,8 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     )
 
 
-def _row(event: Event, kind: str) -> Fault:
-    return Fault(
+def _row(event: Event, kind: str) -> FaultEntry:
+    return FaultEntry(
         time=event.time,
         kind=kind,
         replica=event.replica,
@@ -164,7 +164,7 @@ def _row(event: Event, kind: str) -> Fault:
     )
 
 
-def _remarks(fault: Fault) -> Iterator[str]:
+def _remarks(fault: FaultEntry) -> Iterator[str]:
     if fault.failure is not None and fault.failure.kind in _EXCEPTIONS:
         yield _EXCEPTIONS[fault.failure.kind]
     if fault.kind == "hang" and fault.rank is None:
@@ -186,8 +186,8 @@ class _Story:
         self._most_members = 0
         """The size of the largest quorum since the job has last started."""
         self.quorum = Event(time=0.0, kind="quorum")
-        self.faults: list[Fault] = []
-        self.notes: dict[tuple[str, int | None, str], Note] = {}
+        self.faults: list[FaultEntry] = []
+        self.notes: dict[tuple[str, int | None, str], NoteEntry] = {}
         self.costs = _Costs()
         self.step: int | None = None
         self._finished: Finished | None = None
@@ -197,11 +197,11 @@ class _Story:
         self._hosts: dict[str, str] = {}
         self._settled: dict[str, str] = {}
         """The members, except the joiners of a planned quorum that may be replaced before its first step."""
-        self._open: dict[tuple[str, str], Fault] = {}
+        self._open: dict[tuple[str, str], FaultEntry] = {}
         """The trouble that each replica is in."""
-        self._failures: dict[tuple[str, str], Fault] = {}
-        self._departures: dict[tuple[str, str], Fault] = {}
-        self._shared: dict[str, Fault] = {}
+        self._failures: dict[tuple[str, str], FaultEntry] = {}
+        self._departures: dict[tuple[str, str], FaultEntry] = {}
+        self._shared: dict[str, FaultEntry] = {}
         """The last fault of each kind that may hit several replicas."""
         self._is_etcd_down = False
 
@@ -232,7 +232,7 @@ class _Story:
             self._finished, self.step = Finished(version=Version(0, event.step or 0)), event.step
         elif kind not in ("ended", "trimmed", "nodes", "health", "warning"):
             text = f"{event.host}: {event.text}" if kind == "retired" else event.text
-            self.notes.setdefault((kind, event.step, text), Note(event.time, kind, event.step, text))
+            self.notes.setdefault((kind, event.step, text), NoteEntry(event.time, kind, event.step, text))
             self._non_finite_at = event.step if kind == "non-finite" else self._non_finite_at
 
     def _has_steps(self) -> bool:
@@ -282,7 +282,7 @@ class _Story:
         )
         return ending(self._finished, writer, non_finite=self._non_finite_at == self.step)
 
-    def _add(self, event: Event, kind: str) -> Fault:
+    def _add(self, event: Event, kind: str) -> FaultEntry:
         fault = _row(event, kind)
         while (  # A step fails after each `timeout` until a hung rank is killed.
             self.faults
@@ -331,7 +331,7 @@ class _Story:
         fault.step = event.step if fault.step is None else fault.step
         fault.exited = True
 
-    def _trouble_behind(self, who: tuple[str, str], kind: Kind) -> Fault | None:
+    def _trouble_behind(self, who: tuple[str, str], kind: Kind) -> FaultEntry | None:
         """Return the trouble that has led to a replica's exit, if there is one."""
         trouble = self._open.get(who)
         if trouble is None or kind is Kind.LEFT:
@@ -344,7 +344,7 @@ class _Story:
             is_cause = True
         return trouble if is_cause else None
 
-    def _trouble(self, event: Event) -> Fault:
+    def _trouble(self, event: Event) -> FaultEntry:
         shared, who = self._shared.get(event.kind), (event.replica, event.incarnation)
         if shared is not None and not shared.exited:
             is_together = (
@@ -436,7 +436,7 @@ class _Story:
         """Return whether a replica had vanished or was still in trouble when `quorum` formed."""
         return who not in self.ends or (who in self._open and self.ends[who] > quorum.time)
 
-    def _lose_all(self, quorum: Event, fault: Fault | None) -> None:
+    def _lose_all(self, quorum: Event, fault: FaultEntry | None) -> None:
         """Record a total loss. In a job of one group, it is part of that group's `fault`."""
         if fault is None or self._most_members > 1:
             text = "no replica with the state was left"
@@ -461,9 +461,9 @@ class _Costs:
         self._work_s = 0.0
         self.downtime: list[str | None] = []
         """The cause of the time until the next totals, if the job has restarted. None: it had finished."""
-        self.new: list[Fault] = []
+        self.new: list[FaultEntry] = []
         """The faults since the last totals, to which the next lost time belongs."""
-        self._blamed: list[Fault] = []
+        self._blamed: list[FaultEntry] = []
 
     def read(self, totals: Totals) -> None:
         """Take the next totals."""

@@ -1,8 +1,8 @@
-"""Track a job's etcd keys and build the snapshot that a dashboard displays.
+"""Track a job's etcd keys and build the view that a dashboard displays.
 
-This module does no I/O. It receives key listings, key changes and the current time, and returns a `Snapshot`.
-The snapshot's fields are chosen explicitly, so it never contains the job's token, addresses or other data
-that members exchange. Every list and string has a bounded size, regardless of the size of the job or its
+This module does no I/O. It receives key listings, key changes and the current time, and returns a
+`BoardView`. The view's fields are chosen explicitly, so it never contains the job's token, addresses or other
+data that members exchange. Every list and string has a bounded size, regardless of the size of the job or its
 values.
 """
 
@@ -16,11 +16,11 @@ import msgspec
 
 from ftkit.core.model import Policy, Quorum
 from ftkit.dashboard.chart import Chart
-from ftkit.dashboard.health import TRAINING, FormerMembers, Pace, expected_replicas, is_lost, judge
+from ftkit.dashboard.health import TRAINING, FormerMembers, ProgressWatch, expected_replicas, is_lost, judge
 from ftkit.dashboard.job import decode, parse
-from ftkit.dashboard.status import Dater, Member, Report, Summary, remark, report
+from ftkit.dashboard.status import Dater, MemberStatus, Report, Summary, remark, report
 from ftkit.dashboard.text import clip, state_label
-from ftkit.dashboard.timeline import NUM_SPANS, Moment, Span, Timeline
+from ftkit.dashboard.timeline import NUM_SPANS, JobTimeline, Moment, QuorumSpan
 from ftkit.etcd.keys import JobKeys
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ NUM_RATES = 180
 NUM_MEMBER_RATES = 30
 
 
-class Row(Member, frozen=True, kw_only=True):
+class Row(MemberStatus, frozen=True, kw_only=True):
     """One row of the member table. Its `note` combines all remarks about the member."""
 
     rates: tuple[float, ...]
@@ -44,7 +44,7 @@ class Row(Member, frozen=True, kw_only=True):
     """Whether the replica has failed and has not rejoined. The value is False if it left gracefully."""
 
 
-class Snapshot(Summary, frozen=True, kw_only=True):
+class BoardView(Summary, frozen=True, kw_only=True):
     """Everything that a dashboard displays. Times are Unix timestamps."""
 
     health: str
@@ -64,7 +64,7 @@ class Snapshot(Summary, frozen=True, kw_only=True):
     """The number of members that did not fit into `rows`. Healthy members are left out first."""
     rates: tuple[tuple[float, float], ...]
     """The job's throughput as (time, steps per second) pairs."""
-    spans: tuple[Span, ...]
+    spans: tuple[QuorumSpan, ...]
     moments: tuple[Moment, ...]
     """The recent events, oldest first."""
     chart: Chart = Chart()
@@ -77,12 +77,12 @@ class Snapshot(Summary, frozen=True, kw_only=True):
 class Board:
     """The dashboard's copy of a job's etcd keys, with the recent events and step rates.
 
-    The caller passes in changes from etcd, and calls `snapshot` to get the data to display. This class is not
+    The caller passes in changes from etcd, and calls `view` to get the data to display. This class is not
     thread-safe.
     """
 
     def __init__(self, job: str, policy: Policy) -> None:
-        self.timeline = Timeline(job)
+        self.timeline = JobTimeline(job)
         self._name = job
         self._keys = JobKeys(job)
         self.range = (self._keys.prefix, self._keys.timeline)
@@ -92,7 +92,7 @@ class Board:
         """
         self._policy = policy
         self._dater = Dater()
-        self._former, self._pace = FormerMembers(), Pace()
+        self._former, self._pace = FormerMembers(), ProgressWatch()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
         self._rates: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
@@ -131,7 +131,7 @@ class Board:
         first = max(1, last + 1, quorum.id - NUM_SPANS + 1)
         return self._keys.timeline_of(first), self._keys.timeline_of(quorum.id + 1)
 
-    def snapshot(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> Snapshot:
+    def view(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> BoardView:
         """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
         status = report(
@@ -152,7 +152,7 @@ class Board:
             etcd_error=etcd_error,
         )
         shown = members if len(members) <= NUM_MEMBERS else sorted(members, key=is_unremarkable)
-        return Snapshot(
+        return BoardView(
             **{name: _short(getattr(status, name)) for name in Summary.__struct_fields__},
             health=health,
             problem=clip(problem),
@@ -197,14 +197,14 @@ class Board:
         if status.steps_per_s is not None and (not self._rates or wall >= self._rates[-1][0] + 1.0):
             self._rates.append((round(wall, 1), round(status.steps_per_s, 3)))
 
-    def _row(self, member: Member) -> Row:
+    def _row(self, member: MemberStatus) -> Row:
         known: dict[str, Any] = msgspec.structs.asdict(member)
         known |= {"behind": "", "heals_from": (), "note": remark(member), "lost": is_lost(member)}
         rates = self._member_rates.get(member.replica_id, ()) if member.live else ()
         return Row(**{name: _short(value) for name, value in known.items()}, rates=tuple(r for _, r in rates))
 
 
-def is_unremarkable(member: Member) -> bool:
+def is_unremarkable(member: MemberStatus) -> bool:
     """Return whether a replica is training normally.
 
     Sorting by this function puts the replicas with problems first, so that a shortened list still shows them.

@@ -1,4 +1,4 @@
-"""Follow a job in etcd and provide snapshots to any number of viewers.
+"""Follow a job in etcd and provide views to any number of viewers.
 
 All viewers share one watch, so the load on etcd does not depend on them. The quorum history can be large, so
 it is not watched. It is read once, and only as far back as the dashboard displays.
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ftkit.core.model import Policy
-from ftkit.dashboard.board import Board, Snapshot
+from ftkit.dashboard.board import Board, BoardView
 from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.client import KV, Etcd
 from ftkit.etcd.space import WATCH_S, Space, read_space
@@ -23,17 +23,17 @@ from transport.closing import Closing
 logger = logging.getLogger(__name__)
 
 REST_S = 0.2
-"""How many seconds the dashboard reuses a snapshot of the job before it builds a new one."""
+"""How many seconds the dashboard reuses a view of the job before it builds a new one."""
 TROUBLE_S = 1.0
 """The seconds that an etcd outage must last before it is displayed."""
 FIRST_S = 5.0
-"""The maximum seconds that `Feed.snapshot` waits for the job to be read from etcd for the first time."""
+"""The maximum seconds that `JobFeed.view` waits for the job to be read from etcd for the first time."""
 
 
-class Feed(Closing):
+class JobFeed(Closing):
     """A thread-safe live view of a job, used as a context manager. It starts watching when created.
 
-    Call `snapshot` about once a second, because step rates are sampled only during that call.
+    Call `view` about once a second, because step rates are sampled only during that call.
     """
 
     def __init__(self, etcd: Etcd, job: str, policy: Policy) -> None:
@@ -48,7 +48,7 @@ class Feed(Closing):
         self._was_read = threading.Event()
         self._trouble: tuple[float, Exception] | None = None
         """The time at which the etcd watch started failing and its latest error, or None while it works."""
-        self._latest: Snapshot | None = None
+        self._latest: BoardView | None = None
         self._stale_at = 0.0
         self._space: Space | None = None
         self._closed = threading.Event()
@@ -64,7 +64,7 @@ class Feed(Closing):
         self._closed.set()
         self._watch.close(wait=False)
 
-    def snapshot(self) -> Snapshot | None:
+    def view(self) -> BoardView | None:
         """Return the data to display, or None if the job has not been read from etcd yet."""
         if not self._was_read.wait(FIRST_S):
             return None
@@ -76,9 +76,9 @@ class Feed(Closing):
             if now >= self._stale_at:
                 began = time.thread_time()
                 trouble = str(error) if now >= since + TROUBLE_S else ""
-                self._latest = self._board.snapshot(now, time.time(), trouble, self._space)
+                self._latest = self._board.view(now, time.time(), trouble, self._space)
                 # Snapshots of a job with thousands of members are slow. Spend at most a tenth of a core on
-                # them. Only CPU time counts, or a suspended process would show an old snapshot for long.
+                # them. Only CPU time counts, or a suspended process would show an old view for long.
                 self._stale_at = now + max(REST_S, 10 * (time.thread_time() - began))
             return self._latest
 
@@ -122,5 +122,5 @@ class Feed(Closing):
     def _failed(self, error: Exception) -> None:
         since = time.monotonic() if self._trouble is None else self._trouble[0]
         self._trouble = since, error
-        if not isinstance(error, EtcdError):  # Wake up `snapshot`, which raises the error.
+        if not isinstance(error, EtcdError):  # Wake up `view`, which raises the error.
             self._was_read.set()

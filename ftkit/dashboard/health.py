@@ -10,10 +10,10 @@ import msgspec
 
 from ftkit.core.exits import Kind
 from ftkit.core.model import Departed
-from ftkit.dashboard.job import Job
-from ftkit.dashboard.status import CheckpointSummary, Member, Report
+from ftkit.dashboard.job import JobView
+from ftkit.dashboard.status import CheckpointSummary, MemberStatus, Report
 from ftkit.dashboard.text import duration
-from ftkit.dashboard.timeline import Span
+from ftkit.dashboard.timeline import QuorumSpan
 
 NUM_FORMER = 50
 """The maximum number of replicas that the dashboard still lists after they have stopped running."""
@@ -38,7 +38,7 @@ HEALTHS = (
 )
 """The possible values of a job's health. docs/monitoring.md explains them."""
 TRAINING = ("in epoch", "leaving")
-"""The values of `Member.state` in which a replica takes part in training steps."""
+"""The values of `MemberStatus.state` in which a replica takes part in training steps."""
 
 
 class FormerMembers:
@@ -48,13 +48,13 @@ class FormerMembers:
     """
 
     def __init__(self) -> None:
-        self._last: dict[str, Member] = {}
+        self._last: dict[str, MemberStatus] = {}
         """Maps each replica in the previous status report to its last status while it was alive."""
-        self._former: dict[str, Member] = {}
+        self._former: dict[str, MemberStatus] = {}
         self._departed: dict[str, Departed] = {}
         self._is_first = True
 
-    def update(self, job: Job, status: Report, spans: Sequence[Span]) -> list[Member]:
+    def update(self, job: JobView, status: Report, spans: Sequence[QuorumSpan]) -> list[MemberStatus]:
         """Return the replicas in a new status report, followed by the replicas that have stopped running."""
         listed = {member.replica_id for member in status.members}
         exited = [name for name, gone in job.departed.items() if self._departed.get(name) != gone]
@@ -68,9 +68,11 @@ class FormerMembers:
         self._last = {m.replica_id: m if m.live else self._last.get(m.replica_id, m) for m in status.members}
         return [*status.members, *self._former.values()]
 
-    def _describe(self, name: str, job: Job) -> Member:
-        last = self._former.get(name) or self._last.get(name) or Member(replica_id=name, state="gone")
-        row = Member(replica_id=name, state="gone", live=False, host=last.host, incarnation=last.incarnation)
+    def _describe(self, name: str, job: JobView) -> MemberStatus:
+        last = self._former.get(name) or self._last.get(name) or MemberStatus(replica_id=name, state="gone")
+        row = MemberStatus(
+            replica_id=name, state="gone", live=False, host=last.host, incarnation=last.incarnation
+        )
         gone = job.departed.get(name)
         if gone is not None and (not last.incarnation or gone.proves(last.incarnation)):
             note, step = f"gone: {gone.how or 'ended'}", gone.version.step
@@ -84,12 +86,12 @@ class FormerMembers:
         return self._former.get(name) or msgspec.structs.replace(row, note="gone: its lease has expired")
 
 
-def is_lost(member: Member) -> bool:
+def is_lost(member: MemberStatus) -> bool:
     """Return whether a replica has failed, as opposed to running or having left gracefully."""
     return not member.live and not member.has_left
 
 
-def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:
+def expected_replicas(job: JobView, spans: Sequence[QuorumSpan], num_training: int, num_lost: int) -> int:
     """Return how many replicas should be training.
 
     The result is the setting `expected_replicas` if that exceeds `min_replicas`. Otherwise it counts the
@@ -102,7 +104,7 @@ def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lo
     return max(0 if config is None else config.min_replicas, min(largest, num_training + num_lost))
 
 
-class Pace:
+class ProgressWatch:
     """A tracker of when a job last made progress.
 
     It lets the dashboard show that training is stuck long before the job's `timeout` expires.

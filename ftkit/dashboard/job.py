@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class Job:
+class JobView:
     """A job's decoded etcd keys, except for the quorum history, with one field for each kind of key."""
 
     name: str
@@ -60,9 +60,9 @@ def decode(value: bytes, kind: type[T]) -> T | str:
         return str(error)
 
 
-def parse(name: str, keys: Mapping[str, bytes]) -> Job:
-    """Decode a job's keys into a `Job`."""
-    job, prefix = Job(name), JobKeys(name).prefix
+def parse(name: str, keys: Mapping[str, bytes]) -> JobView:
+    """Decode a job's keys into a `JobView`."""
+    job, prefix = JobView(name), JobKeys(name).prefix
     quorum = JobKeys(name).whole_quorum(keys.get)
     for key, raw in keys.items():
         where = key.removeprefix(prefix)
@@ -82,7 +82,7 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
     return job
 
 
-def describe_hosts(job: Job) -> str:
+def describe_hosts(job: JobView) -> str:
     """Say how many nodes and spare hosts are alive in the groups that may have spares, or return ""."""
     sizes = {key.rpartition("/")[0]: raw for key, raw in job.places.items() if "/host-" in key}
     names = [key.rpartition("/")[2] for key in job.places]
@@ -91,7 +91,7 @@ def describe_hosts(job: Job) -> str:
     return f"{nodes} of {needed} nodes, {spares} spare host{'s' * (spares != 1)}" if sizes else ""
 
 
-def read(etcd: Etcd, name: str) -> Job:
+def read(etcd: Etcd, name: str) -> JobView:
     """Read the job's keys, except for the event log and the quorum history, which can be large."""
     keys = JobKeys(name)
     found, _ = etcd.range(keys.prefix, keys.log)

@@ -1,4 +1,4 @@
-"""Convert a snapshot to Prometheus metrics. This module needs prometheus-client (the `dashboard` extra).
+"""Convert a view to Prometheus metrics. This module needs prometheus-client (the `dashboard` extra).
 
 The number of time series is bounded, however large the job is. Labels come from a fixed set, except for the
 job's name and the names of at most `NUM_REPLICAS` replicas. Unknown values are not exported.
@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 
-from ftkit.dashboard.board import Snapshot, is_unremarkable
+from ftkit.dashboard.board import BoardView, is_unremarkable
 from ftkit.dashboard.health import HEALTHS
 from ftkit.dashboard.text import state_label
 
@@ -30,25 +30,25 @@ _Definition = tuple[str, str, tuple[str, ...], Mapping[tuple[str, ...], float | 
 """A metric's name, its description, the names of its labels, and its value for each tuple of label values."""
 
 
-def exposition(snapshot: Snapshot | str, accept: str) -> tuple[bytes, str]:
+def exposition(view: BoardView | str, accept: str) -> tuple[bytes, str]:
     """Return the metrics and their content type, in the format that an Accept header asks for.
 
-    If etcd has never answered, pass the job's name as `snapshot`. The only metric then reports the outage.
+    If etcd has never answered, pass the job's name as `view`. The only metric then reports the outage.
     """
     registry = CollectorRegistry()
-    if isinstance(snapshot, str):
-        Gauge("ftkit_etcd_up", _ETCD_UP, ["ftkit_job"], registry=registry).labels(snapshot).set(0)
+    if isinstance(view, str):
+        Gauge("ftkit_etcd_up", _ETCD_UP, ["ftkit_job"], registry=registry).labels(view).set(0)
     else:
-        registry.register(_Collector(snapshot))
+        registry.register(_Collector(view))
     encode, kind = choose_encoder(accept)
     return encode(registry), kind
 
 
 class _Collector:
-    """The metrics of one snapshot."""
+    """The metrics of one view."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
-        self._board = snapshot
+    def __init__(self, view: BoardView) -> None:
+        self._board = view
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics that have a value."""
@@ -73,7 +73,7 @@ def _by(name: str, about: str, label: str, values: Mapping[str, float | None]) -
     return name, about, (label,), {(key,): value for key, value in values.items()}
 
 
-def _job(board: Snapshot) -> list[_Definition]:
+def _job(board: BoardView) -> list[_Definition]:
     healths = {health: health == board.health for health in HEALTHS}
     states = {state_label(state).replace(" ", "_"): board.counts.get(state, 0) for state in _STATES}
     return [
@@ -94,7 +94,7 @@ def _job(board: Snapshot) -> list[_Definition]:
     ]
 
 
-def _goodput(board: Snapshot) -> list[_Definition]:
+def _goodput(board: BoardView) -> list[_Definition]:
     if (goodput := board.goodput) is None:
         return []
     return [
@@ -104,7 +104,7 @@ def _goodput(board: Snapshot) -> list[_Definition]:
     ]
 
 
-def _checkpoint(board: Snapshot) -> list[_Definition]:
+def _checkpoint(board: BoardView) -> list[_Definition]:
     if (newest := board.checkpoint) is None:
         return []
     return [
@@ -119,7 +119,7 @@ def _checkpoint(board: Snapshot) -> list[_Definition]:
     ]
 
 
-def _replicas(board: Snapshot) -> list[_Definition]:
+def _replicas(board: BoardView) -> list[_Definition]:
     # A restarted replica has two rows until it has replaced itself in the quorum. The live row is later.
     named = {row.replica_id: row for row in board.rows}
     rows = sorted(named.values(), key=is_unremarkable)[:NUM_REPLICAS]

@@ -12,7 +12,7 @@ from string import Template
 import msgspec
 
 from ftkit.core.goodput import describe
-from ftkit.dashboard.account import Account, Note
+from ftkit.dashboard.account import Account, NoteEntry
 from ftkit.dashboard.chart import chart
 from ftkit.dashboard.text import count, duration, fault_table, known, local_time, table
 from ftkit.dashboard.timeline import logged_moments
@@ -62,7 +62,7 @@ def _titled(title: str, lines: list[str]) -> list[str]:
     return ["", f"{title}:", *(f"  {line}" for line in lines)] if lines else []
 
 
-def _note(note: Note, text: str) -> tuple[str, ...]:
+def _note(note: NoteEntry, text: str) -> tuple[str, ...]:
     return local_time(note.time), known(note.step), text
 
 

@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 
 from ftkit.config.values import is_address
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.feed import JobFeed
 from ftkit.dashboard.guard import Guard
 from ftkit.dashboard.report_views import page_file
 from ftkit.errors import ConfigError
@@ -53,13 +53,13 @@ _HEADERS = {
 }
 
 
-class Server(http.server.ThreadingHTTPServer):
+class DashboardServer(http.server.ThreadingHTTPServer):
     """The dashboard's HTTP server. As a context manager, it serves from a background thread."""
 
     allow_reuse_port = False  # Two dashboards on one port would each receive some of the requests.
     request_queue_size = 64
 
-    def __init__(self, host: str, port: int, feed: Feed, names: Iterable[str] = ()) -> None:
+    def __init__(self, host: str, port: int, feed: JobFeed, names: Iterable[str] = ()) -> None:
         self.feed = feed
         self.closed = threading.Event()
         self.streams = threading.Semaphore(MAX_THREADS // 2)
@@ -83,7 +83,7 @@ class Server(http.server.ThreadingHTTPServer):
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = self.server_address[:2]  # type: ignore[assignment]
 
-    def __enter__(self) -> Server:
+    def __enter__(self) -> DashboardServer:
         threading.Thread(target=self.serve_forever, name="dashboard server", daemon=True).start()
         return self
 
@@ -107,7 +107,7 @@ class Server(http.server.ThreadingHTTPServer):
 class _Handler(http.server.BaseHTTPRequestHandler):
     """The handler for the single request of a connection."""
 
-    server: Server
+    server: DashboardServer
     server_version, sys_version = "ftkit", ""
     timeout = REQUEST_S
     error_message_format = "%(code)d %(message)s\n"
@@ -150,8 +150,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def _state(self) -> bytes | None:
-        snapshot = self.server.feed.snapshot()
-        return None if snapshot is None else msgspec.json.encode({"at": time.time(), "board": snapshot})
+        view = self.server.feed.view()
+        return None if view is None else msgspec.json.encode({"at": time.time(), "board": view})
 
     def _send_state(self) -> None:
         state = self._state()
@@ -168,14 +168,14 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_IMPLEMENTED, text)
             return
         feed = self.server.feed
-        self._send(*exposition(feed.snapshot() or feed.job, self.headers.get("Accept", "")))
+        self._send(*exposition(feed.view() or feed.job, self.headers.get("Accept", "")))
 
     def _send_health(self) -> None:
         """Answer with 200 if the dashboard can read etcd, even if the job is unhealthy."""
-        snapshot = self.server.feed.snapshot()
-        body = {"etcd_error": _NOT_READ if snapshot is None else snapshot.etcd_error}
-        if snapshot is not None:
-            body |= {"job": snapshot.job, "health": snapshot.health, "problem": snapshot.problem}
+        view = self.server.feed.view()
+        body = {"etcd_error": _NOT_READ if view is None else view.etcd_error}
+        if view is not None:
+            body |= {"job": view.job, "health": view.health, "problem": view.problem}
         status = HTTPStatus.SERVICE_UNAVAILABLE if body["etcd_error"] else HTTPStatus.OK
         self._send(msgspec.json.encode(body), "application/json", status)
 

@@ -28,8 +28,8 @@ from ftkit.core.model import Departed, Policy, Quorum, QuorumMember, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
-from ftkit.dashboard.account import Fault
-from ftkit.dashboard.job import Job, describe_hosts
+from ftkit.dashboard.account import FaultEntry
+from ftkit.dashboard.job import JobView, describe_hosts
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
 from ftkit.telemetry.event_log import ID_LENGTH
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from ftkit.etcd.space import Space
 
 
-class Member(msgspec.Struct, frozen=True, kw_only=True):
+class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The status of one replica group according to etcd. Unknown values are None or an empty string."""
 
     replica_id: str
@@ -159,7 +159,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The job's newest checkpoint, or None if the job has no `checkpoint_dir`."""
     hosts: str = ""
     """How many nodes and spare hosts are alive, if the job may have spare hosts."""
-    faults: Sequence[Fault] = ()
+    faults: Sequence[FaultEntry] = ()
     """The newest faults, as `ftkit report` lists them."""
     membership_only: bool = False
     """Whether the members use `Membership`. Such a job has no steps, and is `training` in a quorum."""
@@ -171,7 +171,7 @@ class Report(Summary, frozen=True, kw_only=True):
     time: float
     """The Unix time at which the report was made."""
     epoch_age_s: float | None
-    members: tuple[Member, ...]
+    members: tuple[MemberStatus, ...]
     warnings: tuple[str, ...] = ()
     """Problems that do not stop the job yet, such as an etcd that is filling up."""
     alarm: str = ""
@@ -195,7 +195,7 @@ class Dater:
         self._first = True
         self._newest: tuple[Quorum, tuple[Version, float]] | None = None
 
-    def newest(self, job: Job) -> tuple[Version | None, float]:
+    def newest(self, job: JobView) -> tuple[Version | None, float]:
         """Return the newest state that the job has reached, and the time of that report.
 
         A member's report disappears with its lease, so an earlier report counts too. It is forgotten if etcd
@@ -210,7 +210,7 @@ class Dater:
         self._newest = quorum, max(known)
         return self._newest[1]
 
-    def view(self, job: Job, policy: Policy, now: float) -> View:
+    def view(self, job: JobView, policy: Policy, now: float) -> View:
         """Convert the job's etcd keys into the input of `decide`, the function that forms quorums.
 
         `decide` needs to know how long each request to join has been waiting. On the first call, that time is
@@ -238,14 +238,14 @@ class Dater:
 
 
 def report(
-    job: Job,
+    job: JobView,
     policy: Policy,
     *,
     now: float,
     wall: float,
     dater: Dater | None = None,
     space: Space | None = None,
-    faults: Sequence[Fault] = (),
+    faults: Sequence[FaultEntry] = (),
 ) -> Report:
     """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps."""
     if job.config is not None:  # Use the settings that the members agreed on, and local values for the rest.
@@ -302,7 +302,7 @@ def report(
     )
 
 
-def _departure(gone: Departed, faults: Sequence[Fault]) -> str:
+def _departure(gone: Departed, faults: Sequence[FaultEntry]) -> str:
     """Describe an exit. The account of its fault overrides the keeper's own record."""
     own = (
         f
@@ -313,7 +313,7 @@ def _departure(gone: Departed, faults: Sequence[Fault]) -> str:
     return f"{gone.replica_id}: {how}{host and f' on {host}'} at version {gone.version}"
 
 
-def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> CheckpointSummary | None:
+def _checkpoint(job: JobView, members: tuple[MemberStatus, ...], wall: float) -> CheckpointSummary | None:
     if job.config is None or not job.config.checkpoints:
         return None
     newest = job.checkpoint
@@ -336,16 +336,16 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
     )
 
 
-def _doubts(job: Job) -> list[str]:
+def _doubts(job: JobView) -> list[str]:
     return [stats.doubt for stats in job.stats.values() if stats.doubt][:3]
 
 
-def _snapshot_failure(job: Job) -> str:
+def _snapshot_failure(job: JobView) -> str:
     failed = ((name, stats.snapshot.error) for name, stats in job.stats.items() if stats.snapshot.error)
     return next((f"the last snapshot of {name} has failed: {error}" for name, error in failed), "")
 
 
-def _rate(state: str, members: tuple[Member, ...]) -> float | None:
+def _rate(state: str, members: tuple[MemberStatus, ...]) -> float | None:
     """Return the job's steps per second, or None if the rate is not known yet.
 
     All replicas run at the same rate. The first replica's measurement is used, because it is updated most
@@ -356,12 +356,12 @@ def _rate(state: str, members: tuple[Member, ...]) -> float | None:
     return next((m.steps_per_s for m in members if m.step is not None and m.steps_per_s is not None), None)
 
 
-def _with_rate(member: Member, rate: float | None) -> Member:
+def _with_rate(member: MemberStatus, rate: float | None) -> MemberStatus:
     """Return a replica's status with the job's step rate filled in, or with 0 if it is not training."""
     return msgspec.structs.replace(member, steps_per_s=0.0 if member.step is None else rate)
 
 
-def _goodput(job: Job, state: str, wall: float) -> Goodput | None:
+def _goodput(job: JobView, state: str, wall: float) -> Goodput | None:
     """Return the job's goodput: the fraction of its time that went into successful steps.
 
     If the job is waiting or stalled, the time since its last step counts as lost.
@@ -372,7 +372,7 @@ def _goodput(job: Job, state: str, wall: float) -> Goodput | None:
     return job.spent.goodput(round(max(0.0, wall - job.spent.time), 3) if is_idle else 0.0)
 
 
-def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
+def _state(job: JobView, view: View, policy: Policy, now: float) -> tuple[str, str]:
     if job.config is None and job.quorum is None and not (job.members or job.tickets or job.departed):
         known = f"; other jobs in etcd: {', '.join(job.others)} (see --job)" if job.others else ""
         return "empty", f"no replica group has joined job {job.name} yet{known}"
@@ -392,7 +392,7 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
     return "waiting", f"{over}; {decision.reason}" if over else decision.reason
 
 
-def _why_stalled(job: Job, quorum: Quorum) -> str:
+def _why_stalled(job: JobView, quorum: Quorum) -> str:
     """Return a message if training is stuck, or "" if it is not.
 
     Training is stuck if no step was committed within the job's `timeout`.
@@ -407,7 +407,7 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
     return "; ".join([f"no step has been committed for at least {stalled_s:.0f} s", *sections[:4]])
 
 
-def _hang(job: Job, replica_id: str) -> str:
+def _hang(job: JobView, replica_id: str) -> str:
     """Describe the hang of a replica group that was removed for hanging. Return "" for other groups."""
     stats = job.stats.get(replica_id)
     if stats is None or not stats.hang or replica_id in job.members:
@@ -416,7 +416,7 @@ def _hang(job: Job, replica_id: str) -> str:
     return "" if gone is not None and gone.proves(stats.incarnation) else f"hung: {stats.hang}"
 
 
-def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
+def _why_over(job: JobView, quorum: Quorum | None, view: View) -> str:
     """Explain why the current quorum cannot train.
 
     For example, the quorum was aborted or has lost a member. Return "" if all members are training.
@@ -450,7 +450,7 @@ def lasting_reports(
     return known
 
 
-def _reports(job: Job, quorum: Quorum) -> list[tuple[Version, float]]:
+def _reports(job: JobView, quorum: Quorum) -> list[tuple[Version, float]]:
     """Return the states that the job has reached according to etcd, each with the time of its report.
 
     The members report in their periodic metrics, and in the record of their exit. One member's report is
@@ -466,7 +466,9 @@ def _reports(job: Job, quorum: Quorum) -> list[tuple[Version, float]]:
     return known
 
 
-def _members(job: Job, view: View, policy: Policy, step: int | None, wall: float) -> tuple[Member, ...]:
+def _members(
+    job: JobView, view: View, policy: Policy, step: int | None, wall: float
+) -> tuple[MemberStatus, ...]:
     """Describe the quorum's members in rank order, followed by the other live groups."""
     entries = () if job.quorum is None else job.quorum.members
     # All members share one heal plan. Computing it per member would take quadratic time.
@@ -479,7 +481,7 @@ def _members(job: Job, view: View, policy: Policy, step: int | None, wall: float
     outside = sorted(set(job.members) - {entry.replica_id for entry in entries if is_live(view, entry)})
     full = 0 < policy.max_replicas <= len(entries)
     hung = [
-        Member(replica_id=name, state="hung", live=False, note=note)
+        MemberStatus(replica_id=name, state="hung", live=False, note=note)
         for name in sorted(job.stats.keys() - {entry.replica_id for entry in entries})
         if (note := _hang(job, name))
     ]
@@ -487,7 +489,7 @@ def _members(job: Job, view: View, policy: Policy, step: int | None, wall: float
 
 
 def _member(
-    job: Job,
+    job: JobView,
     view: View,
     replica_id: str,
     entry: QuorumMember | None = None,
@@ -497,7 +499,7 @@ def _member(
     *,
     full: bool = False,
     wall: float = 0.0,
-) -> Member:
+) -> MemberStatus:
     """Return the status of one replica group.
 
     The group is either a member of the current quorum, or a running group outside the quorum. A quorum member
@@ -506,7 +508,7 @@ def _member(
     if entry is not None and not is_live(view, entry):
         state, note = _end(job, entry)
         gone = job.departed.get(replica_id)
-        return Member(
+        return MemberStatus(
             replica_id=replica_id,
             state=state,
             rank=rank,
@@ -529,7 +531,7 @@ def _member(
     if stats.rehearses_since and note == "starting":
         note = f"rehearsing its first step for {max(0.0, wall - stats.rehearses_since):.0f} s"
     has_times = bool(stats.data_s or stats.compute_s or stats.wait_s)
-    return Member(
+    return MemberStatus(
         replica_id=replica_id,
         state=state,
         rank=rank,
@@ -562,7 +564,7 @@ def _member(
     )
 
 
-def _end(job: Job, entry: QuorumMember) -> tuple[str, str]:
+def _end(job: JobView, entry: QuorumMember) -> tuple[str, str]:
     """Describe a quorum member whose process has disappeared from etcd.
 
     Return a status and a note for the user. The status is `gone` if the process is known to have ended, and
@@ -579,7 +581,7 @@ def _end(job: Job, entry: QuorumMember) -> tuple[str, str]:
 
 
 def _activity(
-    job: Job, view: View, replica_id: str, *, inside: bool, heals: bool, full: bool
+    job: JobView, view: View, replica_id: str, *, inside: bool, heals: bool, full: bool
 ) -> tuple[str, str]:
     """Describe what a running replica group is doing.
 
@@ -605,7 +607,7 @@ def _activity(
     return state, f"asked to {' and '.join(asked)}" if asked else note
 
 
-def remark(member: Member) -> str:
+def remark(member: MemberStatus) -> str:
     """Combine all remarks about a member into one string."""
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
     if member.transfer is not None:

@@ -11,8 +11,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from ftkit.dashboard.board import Row, Snapshot, counted
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.board import BoardView, Row, counted
+from ftkit.dashboard.feed import JobFeed
 from ftkit.dashboard.text import clock, columns, headline, progress, state_label
 
 _STATES = {
@@ -38,51 +38,49 @@ _BARS = "▁▂▃▄▅▆▇█"
 _REFRESH_S = 1.0
 
 
-def follow(feed: Feed) -> NoReturn:
+def follow(feed: JobFeed) -> NoReturn:
     """Show the job until Ctrl-C."""
     console = Console()
     with Live(Text("reading the job from etcd …"), console=console, screen=True, auto_refresh=False) as live:
         while True:
-            snapshot = feed.snapshot()
-            if snapshot is not None:
-                live.update(screen(snapshot, time.time(), console.height), refresh=True)
+            view = feed.view()
+            if view is not None:
+                live.update(screen(view, time.time(), console.height), refresh=True)
             time.sleep(_REFRESH_S)
 
 
-def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
+def screen(view: BoardView, wall: float, height: int) -> RenderableType:
     """Render one frame of the view that fits into `height` lines."""
-    head = Text(headline(snapshot, wall))
-    head.highlight_words(
-        [f": {snapshot.state}"], _STATES["waiting" if snapshot.etcd_error else snapshot.health]
-    )
-    rates = [rate for _, rate in snapshot.rates]
+    head = Text(headline(view, wall))
+    head.highlight_words([f": {view.state}"], _STATES["waiting" if view.etcd_error else view.health])
+    rates = [rate for _, rate in view.rates]
     lines = (
         head,
-        Text(f"etcd: {snapshot.etcd_error}", style="bold red") if snapshot.etcd_error else None,
-        Text(snapshot.problem, style="yellow"),
-        *(Text(line, no_wrap=True) for line in progress(snapshot, wall)),
-        Text(snapshot.hosts),
+        Text(f"etcd: {view.etcd_error}", style="bold red") if view.etcd_error else None,
+        Text(view.problem, style="yellow"),
+        *(Text(line, no_wrap=True) for line in progress(view, wall)),
+        Text(view.hosts),
         Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}") if rates else None,
         Text(
-            f"{counted(snapshot.counts) or 'no members'}, at least {snapshot.min_replicas} needed "
+            f"{counted(view.counts) or 'no members'}, at least {view.min_replicas} needed "
             "for a quorum (the set that trains together)"
         ),
     )
     parts: list[RenderableType] = [*(line for line in lines if line), Text()]  # An empty `Text` is false.
     notes = [
-        *snapshot.warnings,
-        *(f"request: {r}" for r in snapshot.requests),
-        *(f"cannot be read: {b}" for b in snapshot.broken),
+        *view.warnings,
+        *(f"request: {r}" for r in view.requests),
+        *(f"cannot be read: {b}" for b in view.broken),
     ]
     room = max(4, height - len(parts) - 4)
-    rows = snapshot.rows[: max(3, room - min(8, room // 3))]
-    parts.append(_members(snapshot, rows, wall))
-    hidden = snapshot.num_hidden + len(snapshot.rows) - len(rows)
+    rows = view.rows[: max(3, room - min(8, room // 3))]
+    parts.append(_members(view, rows, wall))
+    hidden = view.num_hidden + len(view.rows) - len(rows)
     if hidden:
         parts.append(Text(f"and {hidden} more", style="dim"))
     parts += [Text(note, style="yellow", no_wrap=True) for note in notes[:3]]
     left = max(0, room - len(rows) - min(3, len(notes)) - (1 if hidden else 0))
-    parts += [Text(), *_moments(snapshot, left, wall)]
+    parts += [Text(), *_moments(view, left, wall)]
     return Group(*parts)
 
 
@@ -92,9 +90,9 @@ def sparkline(values: Sequence[float]) -> str:
     return "".join(_BARS[min(7, int(8 * max(0.0, v) / top))] for v in values)
 
 
-def _members(snapshot: Snapshot, rows: Sequence[Row], wall: float) -> Table:
+def _members(view: BoardView, rows: Sequence[Row], wall: float) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    cells_by_column = {"state": [row.state for row in rows], **columns(rows, wall, local=snapshot.local)}
+    cells_by_column = {"state": [row.state for row in rows], **columns(rows, wall, local=view.local)}
     for name in cells_by_column:
         left = name in ("replica", "state", "address", "process", "note")
         table.add_column(name, justify="left" if left else "right", no_wrap=True, overflow="ellipsis")
@@ -104,6 +102,6 @@ def _members(snapshot: Snapshot, rows: Sequence[Row], wall: float) -> Table:
     return table
 
 
-def _moments(snapshot: Snapshot, number: int, wall: float) -> list[RenderableType]:
-    chosen = snapshot.moments[-number:] if number else ()
+def _moments(view: BoardView, number: int, wall: float) -> list[RenderableType]:
+    chosen = view.moments[-number:] if number else ()
     return [Text(f"{clock(m.time, wall)}  {m.text}", no_wrap=True, overflow="ellipsis") for m in chosen]

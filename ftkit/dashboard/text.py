@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterator, Sequence
 
 from ftkit.core.goodput import describe
-from ftkit.dashboard.account import Fault
-from ftkit.dashboard.status import CheckpointSummary, Member, Report, Summary, remark
+from ftkit.dashboard.account import FaultEntry
+from ftkit.dashboard.status import CheckpointSummary, MemberStatus, Report, Summary, remark
 from ftkit.telemetry.logs import plain
 
 TEXT = 400
@@ -127,13 +127,13 @@ def render(report: Report) -> str:
     return "\n".join(map(plain, lines))
 
 
-def fault_table(faults: Sequence[Fault]) -> list[str]:
+def fault_table(faults: Sequence[FaultEntry]) -> list[str]:
     """Format faults as a table with a head, or as nothing if there are none."""
     head = ("time", "replica", "host", "step", "kind", "cost", "cause")
     return table([head, *map(_fault, faults)]) if faults else []
 
 
-def _fault(fault: Fault) -> tuple[str, ...]:
+def _fault(fault: FaultEntry) -> tuple[str, ...]:
     return (
         local_time(fault.time),
         (fault.replica or "-") + (f" and {len(fault.others)} more" if fault.others else ""),
@@ -161,7 +161,7 @@ def ago(now: float, when: float | None) -> str:
     return "-" if when is None else f"{duration(max(0.0, now - when))} ago"
 
 
-def columns(members: Sequence[Member], now: float, *, local: bool) -> dict[str, list[str]]:
+def columns(members: Sequence[MemberStatus], now: float, *, local: bool) -> dict[str, list[str]]:
     """Return the columns of the member table, without the columns that do not apply to this job."""
     rates = [m.inner_steps_per_s if local else m.steps_per_s for m in members]
     cells = {

@@ -18,7 +18,7 @@ import msgspec
 
 from ftkit.core.exits import Kind
 from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Ticket
-from ftkit.dashboard.account import Account, Fault, account
+from ftkit.dashboard.account import Account, FaultEntry, account
 from ftkit.dashboard.chart import Chart, chart
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.text import clip, count
@@ -67,7 +67,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, time=now) if self.time is None and not self.earlier else self
 
 
-class Span(msgspec.Struct, frozen=True, kw_only=True):
+class QuorumSpan(msgspec.Struct, frozen=True, kw_only=True):
     """A summary of one past or current quorum.
 
     It says when and why the quorum was formed, and which replica groups were in it.
@@ -80,12 +80,12 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-def _span(number: int, time: float, names: Sequence[str], reason: str) -> Span:
+def _span(number: int, time: float, names: Sequence[str], reason: str) -> QuorumSpan:
     shown = tuple(map(clip, names[:NUM_NAMES]))
-    return Span(epoch=number, time=time, num_members=len(names), members=shown, reason=clip(reason))
+    return QuorumSpan(epoch=number, time=time, num_members=len(names), members=shown, reason=clip(reason))
 
 
-def logged_spans(events: Sequence[Event], most: int) -> list[Span]:
+def logged_spans(events: Sequence[Event], most: int) -> list[QuorumSpan]:
     """Return the newest quorums of an event log."""
     return [
         _span(event.quorum, event.time, list(event.members), event.text) for event in _quorums(events, most)
@@ -130,7 +130,7 @@ def _quorums(events: Sequence[Event], most: int) -> list[Event]:
     return list({(e.quorum, *e.members.values()): e for e in newest}.values())[-most:]
 
 
-def _of_fault(fault: Fault) -> Moment:
+def _of_fault(fault: FaultEntry) -> Moment:
     who = _some([fault.replica, *fault.others]) + (f" on {fault.host}" if fault.host else "")
     is_graceful = fault.kind == "left"
     return Moment(
@@ -158,20 +158,20 @@ def _describe(number: int, names: Sequence[str], reason: str) -> str:
     return f"{text}, {reason}" if reason else text
 
 
-class Timeline:
+class JobTimeline:
     """A cache of a job's etcd keys that turns changes to those keys into events."""
 
     def __init__(self, job: str, *, tickets: bool = False) -> None:
         self.known: dict[str, bytes] = {}
         self.complete = False
         """Whether all of the job's keys have been read at least once."""
-        self.spans: deque[Span] = deque(maxlen=NUM_SPANS)
-        self.faults: list[Fault] = []
+        self.spans: deque[QuorumSpan] = deque(maxlen=NUM_SPANS)
+        self.faults: list[FaultEntry] = []
         """The newest faults."""
         self.chart = Chart()
         self._job = job
         self._prefix, self._log = JobKeys(job).prefix, JobKeys(job).log
-        self._logged_spans: list[Span] = []
+        self._logged_spans: list[QuorumSpan] = []
         self._logged: dict[tuple[str, str, float | None], Moment] = {}
         """The events of the log that have been returned, by their id, their text and otherwise their time."""
         self._logged_ids: set[str] = set()
@@ -246,14 +246,14 @@ class Timeline:
         """Return the time and the displayed text of each event `fault` that the account still holds."""
         return {(m.time, clip(m.text)) for m in self._logged.values() if m.event == "fault"}
 
-    def _adds(self, fault: Fault) -> bool:
+    def _adds(self, fault: FaultEntry) -> bool:
         """Return whether the account has a traceback or another culprit than the key `departed` had."""
         gone = decode(self.known.get(f"{self._prefix}departed/{fault.replica}", b""), Departed)
         if fault.error or fault.failure is None or isinstance(gone, str):
             return bool(fault.error)
         return (fault.failure.kind, fault.host) != (gone.cause.kind, gone.cause.host)
 
-    def history(self) -> tuple[Span, ...]:
+    def history(self) -> tuple[QuorumSpan, ...]:
         """Return the newest quorums. Unlike `spans`, they include those of the job's earlier runs."""
         since = self.spans[0].time - 0.001 if self.spans else math.inf
         return (*(span for span in self._logged_spans if span.time < since), *self.spans)[-NUM_SPANS:]

@@ -115,7 +115,7 @@ class SampleAllocator:
         is the number of samples whose updates have been averaged for the whole model.
         """
         # The round in progress.
-        self._snapshot = (0, 0)
+        self._captured = (0, 0)
         self._report = HeldProgress(0, 0)
 
     # -- called by the loader --------------------------------------------------------------------------
@@ -237,7 +237,7 @@ class SampleAllocator:
     def put_back(self) -> None:
         """Hand out the samples of the current inner step again, unless a round has already counted them."""
         num_samples = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
-        self.num_drawn = max(self.num_drawn - num_samples, self._snapshot[1], self._before)
+        self.num_drawn = max(self.num_drawn - num_samples, self._captured[1], self._before)
         self._take_over(self._known)
 
     def mark(self, fragment: int, interval: int) -> None:
@@ -249,7 +249,7 @@ class SampleAllocator:
         A sample counts as trained only after every part of the model has been averaged. From these counts,
         the method prepares this replica's progress report for the other replicas.
         """
-        self._snapshot = fragment, self.num_drawn
+        self._captured = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
         ahead = max(interval * self.takes, self.num_drawn - self._before)
         wants = self.num_drawn - min(marks) + _MORE * ahead
@@ -260,7 +260,7 @@ class SampleAllocator:
 
         The training thread calls this when it applies the result of that synchronization to the model.
         """
-        fragment, drawn = self._snapshot
+        fragment, drawn = self._captured
         self._marks[fragment] = drawn
         done = self.report(is_dropped=is_dropped).done
         if is_dropped:
@@ -316,7 +316,7 @@ class SampleAllocator:
         """
         if not is_dropped:
             return self._report
-        skipped = min(self._snapshot[1] - self._num_done, self._num_retried)
+        skipped = min(self._captured[1] - self._num_done, self._num_retried)
         return self._report._replace(done=skipped, skipped=skipped)
 
     def next(self, reports: Mapping[str, HeldProgress]) -> None:

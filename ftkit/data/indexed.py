@@ -1,6 +1,6 @@
 """Give random access to the batches of the user's DataLoader over a map-style dataset.
 
-The loader's samplers determine the `Order` of each epoch, and the `Prefetcher` loads its batches.
+The loader's samplers determine the `BatchOrder` of each epoch, and the `Prefetcher` loads its batches.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch
 from ftkit.data import ranks, resizing, sharding
 from ftkit.data.checks.columns import samples_at
 from ftkit.data.checks.fingerprints import BATCHES, Fingerprint, record
-from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
+from ftkit.data.order import CHUNK, BatchOrder, LazyOrder, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
 from ftkit.data.proxy import inner_loader, length_of
 from ftkit.data.randomness import (
@@ -40,7 +40,7 @@ _USUAL_BATCH_SIZE = 32
 class IndexedEpoch:
     """The batches of one epoch, which are loaded by their position."""
 
-    def __init__(self, source: IndexedSource, order: Order, declared: int | None) -> None:
+    def __init__(self, source: IndexedSource, order: BatchOrder, declared: int | None) -> None:
         self._source = source
         self.order = order
         self.total = order.total
@@ -236,9 +236,9 @@ class IndexedSource:
         outer = getattr(loader, sharding.index_attribute(loader))
         if self._released is not None:
             listed = self._released_batches(epoch, self._released)
-            return IndexedEpoch(self, Order(len(listed), listed.__getitem__), None)
+            return IndexedEpoch(self, BatchOrder(len(listed), listed.__getitem__), None)
         if ranks.is_strided(outer, sharder):
-            return IndexedEpoch(self, Order(*ranks.strided(outer, sharder, world_size)), None)
+            return IndexedEpoch(self, BatchOrder(*ranks.strided(outer, sharder, world_size)), None)
         randomness, size = self._randomness(), batch_size_of(loader) or _USUAL_BATCH_SIZE
         declared = length_of(loader) if sharder is None else self.num_steps(world_size) * world_size
         if sharder is None:

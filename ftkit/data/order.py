@@ -29,7 +29,7 @@ def limit_of(declared: int | None, batch_size: int) -> int:
     return 0 if declared is None or declared * batch_size > _MOST else 2 * declared + CHUNK
 
 
-class Order:
+class BatchOrder:
     """The batches of an epoch, any of which can be computed from its position."""
 
     def __init__(self, total: int | None, indices: Callable[[int], Any]) -> None:
@@ -60,7 +60,7 @@ class _Chunk(NamedTuple):
     """The random states after the sampler has yielded these batches."""
 
 
-class LazyOrder(Order):
+class LazyOrder(BatchOrder):
     """The batches of a sampler that can only be read in order."""
 
     def __init__(

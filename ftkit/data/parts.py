@@ -36,7 +36,7 @@ class _NoAttribute(ConfigError, AttributeError):
 
 
 @dataclass
-class Part:
+class PlannedPart:
     """One planned rank's batch."""
 
     batch: Any
@@ -65,7 +65,7 @@ class Parts:
     def __init__(
         self,
         manager: Manager,
-        members: list[Part],
+        members: list[PlannedPart],
         key: str,
         share: float,
         generators: Generators,
@@ -100,7 +100,7 @@ class Parts:
             part.batch = self.move(part.batch, device, **options)
         return self
 
-    def run(self) -> Iterator[Part]:
+    def run(self) -> Iterator[PlannedPart]:
         """Yield the parts. Afterwards the gradients have grown by the mean over the planned ranks."""
         passes, parameters = self._passes, self._parameters()
         passes.planned.refuse_in_part("another `ftkit.parts`")
@@ -126,7 +126,9 @@ class Parts:
         wrapped = (p for replica in self._passes.replicas for p in replica.parameters)
         return [*{id(p): p for found in (optimized, wrapped) for p in found}.values()]
 
-    def _enter(self, part: Part, parameters: Sequence[torch.Tensor], stack: ExitStack) -> PartWatch | None:
+    def _enter(
+        self, part: PlannedPart, parameters: Sequence[torch.Tensor], stack: ExitStack
+    ) -> PartWatch | None:
         """Prepare for one part until `stack` is closed, and return its watch if it needs one."""
         passes, is_own = self._passes, part is self.members[-1]
         stack.enter_context(seeded(part.key, self._generators, part.reached))

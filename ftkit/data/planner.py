@@ -16,7 +16,7 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.table import Owner
 from ftkit.data.ledger import Place
-from ftkit.data.parts import Part, Parts
+from ftkit.data.parts import Parts, PlannedPart
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
 from ftkit.runtime.state.seeds import Generators, global_generators, seed, seeded
@@ -140,7 +140,9 @@ class Planner:
         numbers there, unless the script may train without `ftkit.parts`, and needs those of its own batch.
         """
         place, planned = (start.epoch, start.within.position), self._passes.planned
-        members = [Part(batches[at], self._batch_key(*place, at), at in idle) for at in sorted(batches)[::-1]]
+        members = [
+            PlannedPart(batches[at], self._batch_key(*place, at), at in idle) for at in sorted(batches)[::-1]
+        ]
         key = self._seed.key(self.name, *place, "step") if planned.may_lack else members[-1].key
         seed(key, global_generators())
         share = len(set(takers)) / (len(takers) - len(idle))

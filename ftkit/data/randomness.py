@@ -113,7 +113,7 @@ def _stored(state: dict[str, Any]) -> Any:
 
 
 def changed(before: States, after: States) -> set[str]:
-    """Return the names of the generators and seeds that differ between two snapshots."""
+    """Return the names of the generators and seeds that differ between two readings."""
 
     def differs(one: Any, other: Any) -> bool:
         return not torch.equal(one, other) if isinstance(one, torch.Tensor) else bool(one != other)

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from ftkit.data.checks.division import Division
-from ftkit.data.checks.verdict import Kind
+from ftkit.data.checks.verdict import DataKind
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.ledger import Place
@@ -95,7 +95,7 @@ class Shares:
     def save(self) -> dict[str, Any]:
         """Return the entries to add to the loader's state."""
         verdict = self._division.verdict
-        is_common = verdict is not None and verdict.kind is Kind.COMMON and self._division.num_ranks > 1
+        is_common = verdict is not None and verdict.kind is DataKind.COMMON and self._division.num_ranks > 1
         return {"is_common": is_common, "shares": list(self._states)}
 
     def load(self, state: dict[str, Any], own: Callable[[], dict[str, Any]]) -> dict[str, Any]:

@@ -193,7 +193,7 @@ class StreamedSource:
             sampler for inner in parts_of(self._loader)[1:] for sampler in sharding.samplers_of(inner)
         ]
 
-    def _snapshot(self) -> States:
+    def _read_states(self) -> States:
         """Return the random states that determine the order of the samples.
 
         The result includes the private copy of the global generators. It also includes the generators and
@@ -232,15 +232,15 @@ class StreamedSource:
             states = Randomness(()).get() if self._is_seeded else None
             return StreamedEpoch(lambda: iterate(self._loader), states, self._replay, copies=copies)
         if epoch not in self._starts:
-            self._starts[epoch] = self._snapshot()
+            self._starts[epoch] = self._read_states()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
-        fill_seeds(self._starts[epoch], self._snapshot())
+        fill_seeds(self._starts[epoch], self._read_states())
         self._restore(self._starts[epoch])
         return StreamedEpoch(lambda: split(world_size), self._now, self._replay, copies=copies)
 
     def order_of(self, epoch: int) -> str:
         """Return the random states with which an epoch has begun, or would begin now."""
-        return encode(self._starts.get(epoch) or self._snapshot())
+        return encode(self._starts.get(epoch) or self._read_states())
 
     def adopt_order(self, epoch: int, order: str) -> None:
         """Use another rank's result of `order_of` in the next `open`."""
@@ -281,7 +281,7 @@ class StreamedSource:
         if not self.is_shared:
             return {}
         starts = {str(number): encode(start) for number, start in self._starts.items()}
-        return {"starts": starts, "now": encode(self._snapshot())}
+        return {"starts": starts, "now": encode(self._read_states())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the RNG states used for shuffling, from a peer's state or from a checkpoint."""

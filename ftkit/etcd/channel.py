@@ -195,7 +195,7 @@ def _split(endpoint: str) -> tuple[str, int]:
     return host, int(port)
 
 
-class Channel:
+class EtcdChannel:
     """A thread-safe gRPC channel to one etcd server, which switches to the next server after a failure."""
 
     def __init__(self, settings: EtcdSettings) -> None:

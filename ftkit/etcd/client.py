@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdUnavailable
 from ftkit.etcd import metrics
-from ftkit.etcd.channel import Channel, LeaseLost, grpc, rpc
+from ftkit.etcd.channel import EtcdChannel, LeaseLost, rpc
 from ftkit.etcd.settings import EtcdSettings as EtcdSettings
 from transport.closing import Closing
 
@@ -119,7 +119,7 @@ class Etcd(Closing):
 
     def __init__(self, settings: EtcdSettings) -> None:
         self.settings = settings
-        self.channel = Channel(settings)
+        self.channel = EtcdChannel(settings)
 
     def close(self) -> None:
         """Close the connection; pending calls in all threads raise EtcdUnavailable."""
@@ -266,15 +266,6 @@ class Etcd(Closing):
         self.channel.call(lambda client: client.kvstub.Compact, request, idempotent=False)
 
 
-def stop_polling() -> None:
-    """Keep gRPC's waits from waking ten times a second to run signal handlers, in a process that has none.
-
-    The constant is private. If gRPC renames it, the waits poll as before.
-    """
-    with contextlib.suppress(AttributeError):
-        grpc._common.MAXIMUM_WAIT_TIMEOUT = 60.0
-
-
 def _keep_alive_once(client: Any) -> Any:
     """Return a function that renews a lease once.
 
@@ -301,7 +292,7 @@ def _keep_alive_once(client: Any) -> Any:
 def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
     """Request the status of one server over a separate connection."""
     only = dataclasses.replace(settings, endpoints=(endpoint,), timeout_s=min(settings.timeout_s, 3.0))
-    with contextlib.closing(Channel(only)) as channel:
+    with contextlib.closing(EtcdChannel(only)) as channel:
         try:
             answer = channel.call(lambda c: c.maintenancestub.Status, rpc.StatusRequest(), idempotent=False)
         except EtcdError as error:
@@ -323,7 +314,7 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
         )
 
 
-def _status_without_root(channel: Channel) -> EtcdStatus:
+def _status_without_root(channel: EtcdChannel) -> EtcdStatus:
     """Build a server's status from its `/metrics` page and from requests that any user may send.
 
     Some etcd versions answer a status request only for the root user. The `version` field is empty if the
@@ -349,7 +340,7 @@ def _status_without_root(channel: Channel) -> EtcdStatus:
     )
 
 
-def read_alarms(channel: Channel) -> tuple[str, ...] | None:
+def read_alarms(channel: EtcdChannel) -> tuple[str, ...] | None:
     """Return the active alarms of the etcd cluster, as texts such as `NOSPACE on <member>`.
 
     The result is None if the request fails, for example because the cluster has no leader.

@@ -27,7 +27,7 @@ Retries stop as soon as every server has failed at least once.
 
 
 @dataclasses.dataclass
-class Attempt:
+class Dial:
     """An attempt to connect to one etcd server. A first request tests whether the server works."""
 
     endpoint: str
@@ -63,13 +63,13 @@ class Dialer:
         self._closed = True
         self._wake.set()
 
-    def dial(self, endpoints: Sequence[str]) -> tuple[Attempt | None, list[Any]]:
+    def dial(self, endpoints: Sequence[str]) -> tuple[Dial | None, list[Any]]:
         """Try the servers in order, and return `(attempt, errors)`.
 
         `attempt` is the connection that succeeded, or None. `errors` holds the last gRPC error of each server
         that has failed.
         """
-        attempts: list[Attempt] = []
+        attempts: list[Dial] = []
         winner = None
         try:
             winner = self._race(endpoints, attempts)
@@ -79,7 +79,7 @@ class Dialer:
                 if attempt is not winner:
                     attempt.client.close()
 
-    def _race(self, endpoints: Sequence[str], attempts: list[Attempt]) -> Attempt | None:
+    def _race(self, endpoints: Sequence[str], attempts: list[Dial]) -> Dial | None:
         while True:
             self._wake.clear()
             if self._closed:
@@ -91,7 +91,7 @@ class Dialer:
             if len(attempts) < len(endpoints):
                 if not attempts or attempts[-1].error is not None or now >= attempts[-1].began + HEAD_START_S:
                     endpoint = endpoints[len(attempts)]
-                    attempts.append(Attempt(endpoint, self._connect(endpoint), now))
+                    attempts.append(Dial(endpoint, self._connect(endpoint), now))
             elif all(attempt.error is not None for attempt in attempts):
                 return None
             # A server that has failed may only have been in the middle of an election.
@@ -101,7 +101,7 @@ class Dialer:
                     attempt.greeting.add_done_callback(lambda _: self._wake.set())
             self._wake.wait(_PAUSE_S / 2)
 
-    def _has_succeeded(self, attempt: Attempt, now: float) -> bool:
+    def _has_succeeded(self, attempt: Dial, now: float) -> bool:
         """Return whether the server has given a usable answer, and record the error if it has failed."""
         if attempt.greeting is None or not attempt.greeting.done():
             return False

@@ -100,7 +100,7 @@ class BallotBox:
         self._parent: socket.socket | None = None
         self._children: list[tuple[int, socket.socket]] = []
         self._link: StoreLink | None = None
-        self._round = 0
+        self._number = 0
         self._since: float | None = None
         """The monotonic time at which the running vote began, or None between votes."""
         self._limit_s = timeout_s
@@ -252,7 +252,7 @@ class BallotBox:
 
         The notification is sent at most once per vote. This method is thread safe.
         """
-        number = self._round
+        number = self._number
         if self._since is None or self._waited_in == number or not self._sending.acquire(blocking=False):
             return  # While the lock is taken, the children are receiving the result.
         self._waited_in, notice = number, _HEAD.pack(number, 0, _WAITS, self.reduced)
@@ -273,11 +273,11 @@ class BallotBox:
         for sock in self._all() if self.configured else ():
             with suppress(OSError):
                 found = sock.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-                if found[6:7] == _WAITS:  # Only the last notice counts; the others are from earlier rounds.
+                if found[6:7] == _WAITS:  # Only the last notice counts; the others are from earlier votes.
                     found = found[(len(found) // _HEAD.size - 1) * _HEAD.size :]
                 if len(found) >= _HEAD.size:
                     number, _, _, theirs = _HEAD.unpack_from(found)
-                    if number == self._round + 1 and theirs < reduced:
+                    if number == self._number + 1 and theirs < reduced:
                         return True
         return False
 
@@ -344,7 +344,7 @@ class BallotBox:
             self._since = None
 
     def _carry(self, code: str, count: int, own: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
-        self._round = number = (self._round + 1) & 0xFFFFFFFF
+        self._number = number = (self._number + 1) & 0xFFFFFFFF
         head = _HEAD.pack(number, count, code.encode(), self.reduced)
         size = None if code == _BYTES else len(own)
         answer = combine([own, *self._read_children(head, size)]) if self._children else own

@@ -39,7 +39,7 @@ from ftkit.groups.torch_inside import (
     process_group_of,
     reduce_scatter_base,
 )
-from ftkit.groups.work import POLL_S, Batch, FailedWork
+from ftkit.groups.work import POLL_S, BatchWork, FailedWork
 from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
@@ -473,7 +473,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def _batch(self, start: Callable[[Any], list[Work]], backend: Any) -> Work:
         """Launch the sends and receives of `start` as one operation."""
-        return Batch(start(backend))
+        return BatchWork(start(backend))
 
     def _check_peer(self, rank: int) -> None:
         """Raise ConfigError unless `rank` is another rank. gloo crashes the process on a send to itself."""

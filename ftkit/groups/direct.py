@@ -1,7 +1,7 @@
-"""All-reduce a small tensor in one round of communication (a "direct sum").
+"""All-reduce a small tensor in one exchange (a "direct sum").
 
 Each rank sends its tensor to all ranks, and each rank adds the tensors in rank order. gloo's ring all-reduce
-takes several rounds per rank, however small the tensor is. On one host, a direct sum takes half as long as
+takes several exchanges per rank, however small the tensor is. On one host, a direct sum takes half as long as
 the ring with four ranks, and three quarters as long with two ranks.
 """
 
@@ -13,7 +13,7 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.halves import HalvedWork
 
 _MOST_RANKS, _MOST_BYTES = 8, 4096
-"""The maximum group size and tensor size for an all-reduce in one round of communication.
+"""The maximum group size and tensor size for an all-reduce in one exchange.
 
 In such an all-reduce, each rank sends its whole tensor to every other rank. Above these limits, that is far
 more data than a ring all-reduce sends.

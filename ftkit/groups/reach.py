@@ -115,7 +115,7 @@ class ProbeResult(enum.Enum):
     UNKNOWN = "the peer's host accepts connections, but its process is busy or exiting"
 
 
-class Finding(NamedTuple):
+class ReachResult(NamedTuple):
     """The result of testing the network connection to one peer, with details of any failure."""
 
     outcome: ProbeResult
@@ -128,7 +128,7 @@ class Finding(NamedTuple):
     """The local address from which this host has connected to the peer."""
 
 
-def check_with(stores: Mapping[str, str], own: Record) -> dict[str, Finding]:
+def check_with(stores: Mapping[str, str], own: Record) -> dict[str, ReachResult]:
     """Test whether other hosts can connect to the hosts of the replica group `own`.
 
     The test asks the rendezvous servers of some peers to open those connections.
@@ -163,11 +163,11 @@ def _addresses(own: Record) -> list[tuple[str, int]]:
     return list(ports.items())
 
 
-def _ask(store: str, addresses: list[tuple[str, int]]) -> Finding:
+def _ask(store: str, addresses: list[tuple[str, int]]) -> ReachResult:
     try:
         sock = net.dial(*split_address(store), deadline=time.monotonic() + DIAL_S)
     except (OSError, UnicodeError, ConfigError) as error:
-        return Finding(ProbeResult.NO_CONNECTION, without_token(store), str(error))
+        return ReachResult(ProbeResult.NO_CONNECTION, without_token(store), str(error))
     with closing(net.Connection(sock)) as connection:
         try:
             source = str(sock.getsockname()[0])
@@ -176,7 +176,9 @@ def _ask(store: str, addresses: list[tuple[str, int]]) -> Finding:
             answer = connection.recv(time.monotonic() + _ANSWER_S)
             failure = msgspec.msgpack.decode(answer, type=tuple[str, str, bool] | None)
         except (OSError, ValueError):
-            return Finding(ProbeResult.UNKNOWN)
+            return ReachResult(ProbeResult.UNKNOWN)
     return (
-        Finding(ProbeResult.BOTH_WAYS) if failure is None else Finding(ProbeResult.NOT_BACK, *failure, source)
+        ReachResult(ProbeResult.BOTH_WAYS)
+        if failure is None
+        else ReachResult(ProbeResult.NOT_BACK, *failure, source)
     )

@@ -31,7 +31,7 @@ POLL_S = 5e-5
 """The seconds between two polls of whether a device has finished a collective."""
 
 
-class Owner(Protocol):
+class WorkOwner(Protocol):
     """What a Work object needs to know about the process group that runs its collective.
 
     `Session` implements this interface.
@@ -70,7 +70,7 @@ class Owner(Protocol):
 class _OwnedWork(Work):
     """A wrapper around torch's Work, which reports failures to the process group that has launched it."""
 
-    def __init__(self, inner: Work, owner: Owner) -> None:
+    def __init__(self, inner: Work, owner: WorkOwner) -> None:
         super().__init__()
         self._inner = inner
         self._owner = owner
@@ -171,7 +171,7 @@ class PeerWork(_OwnedWork):
     timeout, and `wait` watches that thread.
     """
 
-    def __init__(self, inner: Work, owner: Owner) -> None:
+    def __init__(self, inner: Work, owner: WorkOwner) -> None:
         super().__init__(inner, owner)
         self._ended = threading.Event()
         self._begun = threading.Lock()
@@ -217,7 +217,7 @@ class PeerWork(_OwnedWork):
         return []
 
 
-class Batch(Work):
+class BatchWork(Work):
     """Several of gloo's sends and receives, which have all begun."""
 
     def __init__(self, parts: list[Work]) -> None:
@@ -240,7 +240,7 @@ class StreamWork(_OwnedWork):
     in_stream_order = True
     """Whether `synchronize()` blocks only the CUDA stream."""
 
-    def __init__(self, inner: Work, owner: Owner) -> None:
+    def __init__(self, inner: Work, owner: WorkOwner) -> None:
         super().__init__(inner, owner)
         self._is_well = False
 

@@ -19,8 +19,9 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
-from ftkit.etcd.client import Etcd, stop_polling
+from ftkit.etcd.client import Etcd
 from ftkit.etcd.embedded import reachable
+from ftkit.etcd.grpc_inside import stop_polling
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.first_contact import FirstContact
 from ftkit.keeper.keeper import Keeper

@@ -17,9 +17,9 @@ from msgspec.structs import replace
 from ftkit.core.exits import Kind
 from ftkit.core.experiment import (
     Experiment,
+    ExperimentVerdict,
     Relation,
     Tie,
-    Verdict,
     judge_finished,
     judge_live,
     other_options,
@@ -69,7 +69,7 @@ def _at_end(kv: KV | None, finished: KV | None) -> Experiment | None:
     return entry.latest if kv.mod_revision < finished.mod_revision else entry.at_end
 
 
-def _how_to_declare(own: Experiment, verdict: Verdict) -> str:
+def _how_to_declare(own: Experiment, verdict: ExperimentVerdict) -> str:
     """Return the change that ends the doubt about a replica."""
     assert verdict.theirs is not None, "a member was compared"
     if other_options(own, verdict.theirs):
@@ -79,7 +79,7 @@ def _how_to_declare(own: Experiment, verdict: Verdict) -> str:
     return "give all replicas the same FTKIT_RUN_ID"
 
 
-def _how_to_join(verdict: Verdict) -> str:
+def _how_to_join(verdict: ExperimentVerdict) -> str:
     """Return a change that lets a refused replica join, without a restart of the members."""
     assert verdict.theirs is not None, "a member was compared"
     if verdict.tie is Tie.ALONE:
@@ -145,7 +145,7 @@ class Experiments:
             f"go on. This seems to be a new run: {verdict.why}"
         )
 
-    def _act_on(self, verdict: Verdict) -> None:
+    def _act_on(self, verdict: ExperimentVerdict) -> None:
         name, job = self._own.replica_id, self._keys.job
         if verdict.relation is Relation.OTHER:
             raise JobMismatch(

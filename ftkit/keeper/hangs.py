@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
-from ftkit.core.hang import PATIENCE, SECTION_TIMEOUTS, Activity, HangDetector, Verdict
+from ftkit.core.hang import PATIENCE, SECTION_TIMEOUTS, Activity, HangAction, HangDetector
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 if TYPE_CHECKING:  # The trainers import this module too, and do not need the state machine.
@@ -62,7 +62,7 @@ class HangMonitor:
         """Whether this replica group is excluded from training because it hangs."""
         return self._detector.hangs
 
-    def check(self, ranks: Mapping[int, RankProgress], passed_s: float) -> Verdict | None:
+    def check(self, ranks: Mapping[int, RankProgress], passed_s: float) -> HangAction | None:
         """Check whether the ranks on this machine hang, and exclude or readmit the group.
 
         Return the verdict, or None if nothing changes. The caller kills a group that stays hung. `passed_s`
@@ -91,9 +91,9 @@ class HangMonitor:
             self._feed(ev.Stalled(min(p.version for p in ranks.values()), awaited_s))
         if self._member.is_missed() and detector.busy_left_s:
             self._feed(ev.Busy(min(p.version for p in ranks.values()), detector.busy_left_s))
-        if verdict is Verdict.HANGS:
+        if verdict is HangAction.HANGS:
             self._exclude()
-        elif verdict is Verdict.IS_BACK:
+        elif verdict is HangAction.IS_BACK:
             logger.warning("%s has resumed, and joins the job again", name)
             self._feed(ev.Frozen(False))
         elif detector.is_spared and not self._has_warned:

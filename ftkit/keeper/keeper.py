@@ -22,7 +22,7 @@ from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import failure_after_training
 from ftkit.core.goodput import Totals
-from ftkit.core.hang import Verdict
+from ftkit.core.hang import HangAction
 from ftkit.core.model import FRESH
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
@@ -48,7 +48,7 @@ from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.recorder import Recorder
 from ftkit.keeper.replica_group import ReplicaGroup
 from ftkit.keeper.sealing import seal
-from ftkit.keeper.setup import Setup
+from ftkit.keeper.setup import SetupDesk
 from ftkit.keeper.sources import choose_sources
 from ftkit.keeper.stack_requests import StackRequests
 from ftkit.keeper.stats import (
@@ -178,7 +178,7 @@ class Keeper:
             settings, self._core.seen, self._launcher, self._core.writer.submit
         )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
-        self._setup = Setup(etcd, self._keys, settings, self._core.lease)
+        self._setup = SetupDesk(etcd, self._keys, settings, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
             self._loop,
@@ -635,11 +635,11 @@ class Keeper:
         if self._is_ending or not self._is_member:
             return
         verdict = self._hangs.check(ranks, passed_s)
-        if verdict is Verdict.HANGS:
+        if verdict is HangAction.HANGS:
             self._liveness.print_stacks()
             self._recorder.trouble("hang", f"hangs: {self._hangs.describe()}", failure=self._locate_hang())
             self._publish()
-        elif verdict is Verdict.STAYS_HUNG:
+        elif verdict is HangAction.STAYS_HUNG:
             self._on_hang(f"hung: {self._hangs.describe()}")
             self._liveness.kill()
 

@@ -301,7 +301,7 @@ class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
     """
 
 
-class Source(msgspec.Struct, frozen=True):
+class LiveSource(msgspec.Struct, frozen=True):
     """A running replica from which a new rank can download tensors.
 
     `address` belongs to the matching rank of that replica. For example, a new rank 2 gets the address of the
@@ -317,7 +317,7 @@ class Sources(msgspec.Struct, frozen=True, tag="sources"):
     """The keeper's reply to `AskSources`: the replicas to download tensors from, with the best one first."""
 
     quorum_id: int
-    sources: tuple[Source, ...]
+    sources: tuple[LiveSource, ...]
     follows_hang: bool = False
     """Whether the last exit of any replica was a hang. etcd keeps an exit for one to two hours."""
 

@@ -33,7 +33,7 @@ from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import Record
 from ftkit.core.quorum import View
-from ftkit.groups.reach import Finding, ProbeResult, check_with, is_surely_wrong
+from ftkit.groups.reach import ProbeResult, ReachResult, check_with, is_surely_wrong
 from ftkit.groups.store import host_of
 from transport.threads import start_daemon
 
@@ -93,7 +93,7 @@ class Reachability:
         self._is_running = False
         self._next_at = 0.0
         """The earliest time for the next check. It is 0 until the current address has been checked."""
-        self._failed: dict[str, tuple[str, Finding]] = {}
+        self._failed: dict[str, tuple[str, ReachResult]] = {}
         """The peers for which the last check found a connection failure, in either direction.
 
         Maps the peer's replica id to the peer's address and the result of the check.
@@ -206,7 +206,11 @@ class Reachability:
         self._soon(self._conclude, own, peers, findings, blames_itself)
 
     def _conclude(
-        self, own: Record, peers: dict[str, Record], findings: dict[str, Finding], blames_itself: bool = False
+        self,
+        own: Record,
+        peers: dict[str, Record],
+        findings: dict[str, ReachResult],
+        blames_itself: bool = False,
     ) -> None:
         now, before = time.monotonic(), self._failed
         self._is_running, self._next_at = False, now + (REPEAT_S if peers else 0.0)
@@ -233,7 +237,7 @@ class Reachability:
                     logger.warning("%s", _describe_pair(own, name, found))
         self._changed()
 
-    def _unreachable(self, own: Record, refused: dict[str, Finding], blames_itself: bool) -> None:
+    def _unreachable(self, own: Record, refused: dict[str, ReachResult], blames_itself: bool) -> None:
         """Log that the peers cannot connect to this group, and make the group exit if that is safe.
 
         `refused` holds the results of the peers that failed to connect. `blames_itself` is True if this group
@@ -263,7 +267,7 @@ def _is_neighbor(own: Record, other: Record) -> bool:
     return own.host == other.host and host_of(own.rendezvous) == host_of(other.rendezvous)
 
 
-def _advice(settings: Settings, found: Finding) -> str:
+def _advice(settings: Settings, found: ReachResult) -> str:
     """Return the advice for the user on how to make this group reachable.
 
     The advice may mention `found.source`. That is the local address from which this host has connected to the
@@ -279,7 +283,7 @@ def _advice(settings: Settings, found: Finding) -> str:
     )
 
 
-def _describe_pair(own: Record, name: str, found: Finding) -> str:
+def _describe_pair(own: Record, name: str, found: ReachResult) -> str:
     """Return the warning for a failed connection between this group and the peer `name`.
 
     The warning tells the user to check both hosts, because either one may be misconfigured.

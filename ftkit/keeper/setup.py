@@ -26,7 +26,7 @@ from ftkit.keeper.sealing import seal, unseal
 from transport.threads import start_daemon
 
 
-class Setup:
+class SetupDesk:
     """Answers the ranks of a group that has not joined yet. The etcd calls run on background threads."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys, settings: Settings, lease: LeaseKeeper) -> None:

@@ -10,7 +10,7 @@ import heapq
 from ftkit.core.exits import Kind
 from ftkit.core.model import QuorumMember, Record
 from ftkit.core.quorum import View, is_live
-from ftkit.keeper.messages import Source, Sources
+from ftkit.keeper.messages import LiveSource, Sources
 
 MAX_SOURCES = 3
 
@@ -40,7 +40,7 @@ def choose_sources(view: View, own: Record, rank: int) -> Sources:
     entries = [s for s in entries if view.members[s.replica_id].training == own.training]
     records = (view.members[entry.replica_id] for entry in heapq.nsmallest(MAX_SOURCES, entries, key=order))
     sources = (
-        Source(r.replica_id, r.transports[rank % len(r.transports)], r.sharding == own.sharding)
+        LiveSource(r.replica_id, r.transports[rank % len(r.transports)], r.sharding == own.sharding)
         for r in records
     )
     # A replacement may have another name than the replica that has hung.

@@ -24,7 +24,7 @@ Several keepers write to the same pipe. Messages above 4,096 bytes could get mix
 """
 
 
-class Waiting(msgspec.Struct, frozen=True, tag="waits"):
+class GroupWaits(msgspec.Struct, frozen=True, tag="waits"):
     """The message that the group is waiting and cannot train."""
 
     group: str
@@ -44,7 +44,7 @@ class QuorumFormed(msgspec.Struct, frozen=True, tag="formed"):
     """The id of the group's current start."""
 
 
-class Training(msgspec.Struct, frozen=True, tag="trains"):
+class Trains(msgspec.Struct, frozen=True, tag="trains"):
     """The message that the group is training again, or for the first time.
 
     It is sent when the group completes its first step after the job's membership has changed.
@@ -96,7 +96,7 @@ class Alone(msgspec.Struct, frozen=True, tag="alone"):
     group: str
 
 
-class Trainer(msgspec.Struct, frozen=True, tag="trainer"):
+class TrainerStarted(msgspec.Struct, frozen=True, tag="trainer"):
     """A rank's own message that it has a manager. The launcher may know only a wrapper of this process."""
 
     pid: int
@@ -134,8 +134,8 @@ class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
     error: str = ""
 
 
-KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved | Alone
-StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Remark | Trainer | Raised
+KeeperMessage: TypeAlias = GroupWaits | QuorumFormed | Trains | Position | Exiting | Saved | Alone
+StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Remark | TrainerStarted | Raised
 
 
 class StatusWriter:
@@ -153,7 +153,7 @@ class StatusWriter:
 
     def waiting(self, why: str) -> None:
         """Report what the group is waiting for."""
-        self.send(Waiting(self._group, why[:_LONGEST]))
+        self.send(GroupWaits(self._group, why[:_LONGEST]))
 
     def remark(self, text: str) -> None:
         """Send a line for the user."""
@@ -165,7 +165,7 @@ class StatusWriter:
 
     def training(self, step: int) -> None:
         """Report that the group has committed a step in a new quorum."""
-        self.send(Training(self._group, step, self.unit))
+        self.send(Trains(self._group, step, self.unit))
 
     def position(
         self, incarnation: str, training: int, step: int, directory: str | None, *, is_blocked: bool = False

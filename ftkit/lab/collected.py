@@ -21,7 +21,7 @@ from pathlib import Path
 
 from ftkit.errors import ConfigError
 from ftkit.lab.history import History, Life
-from ftkit.lab.journal import HARM, TOLD, TORN, UNREADABLE, Line, Reader
+from ftkit.lab.journal import HARM, TOLD, TORN, UNREADABLE, JournalReader, Line
 from ftkit.telemetry.logs import parse_line
 
 _OBJECT = re.compile(rb'\{\s*"')
@@ -47,7 +47,7 @@ def collect(paths: Iterable[Path]) -> list[Line]:
             texts, is_journal = _journal_texts(path, name)
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
             raise ConfigError(f"{path} is a damaged gzip file: {error}") from error
-        lines = Reader(name).read(texts, ended=True)
+        lines = JournalReader(name).read(texts, ended=True)
         # A line has the time and pid of its writer, so an equal line in another file is a copy.
         lines = [line for line in lines if texts[line.number - 1] not in seen]
         seen.update(texts)

@@ -131,7 +131,7 @@ def _decode(text: bytes) -> Line:
     return line
 
 
-class Reader:
+class JournalReader:
     """Parses one JSON log file piece by piece, so that the file can be read while it grows."""
 
     def __init__(self, file: str) -> None:
@@ -181,7 +181,7 @@ class Tail:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._readers: dict[Path, Reader] = {}
+        self._readers: dict[Path, JournalReader] = {}
 
     def poll(self, *, ended: bool = False) -> list[Line]:
         """Return the lines that were appended to any of the files since the last call.
@@ -192,7 +192,7 @@ class Tail:
         """
         files = []
         for path in sorted(self._folder.glob("*.jsonl")):
-            reader = self._readers.setdefault(path, Reader(path.name))
+            reader = self._readers.setdefault(path, JournalReader(path.name))
             with path.open("rb") as file:
                 file.seek(reader.offset)
                 data = file.read()

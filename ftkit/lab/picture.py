@@ -45,7 +45,7 @@ DARK = Colours(text="#9198a1", pace="#4493f8", replica="#2ea043", fault="#f85149
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class FaultMark:
     """A fault to show in the chart as a vertical line at the time `at`, with the label `text`.
 
     `victim` is the name of the replica group that was hit. The name is empty if the fault hit no group.
@@ -111,7 +111,7 @@ def num_steps(line: Line) -> int:
 
 
 def as_svg(
-    history: History, marks: Sequence[Mark], colours: Colours, beside: Sequence[tuple[int, float]] = ()
+    history: History, marks: Sequence[FaultMark], colours: Colours, beside: Sequence[tuple[int, float]] = ()
 ) -> str:
     """Return an SVG chart of the run, or "" if there are too few steps to draw.
 
@@ -208,7 +208,7 @@ def _loss(
     ]
 
 
-def _mark(mark: Mark, x: float, until: float, number: int, total: int, colour: str) -> str:
+def _mark(mark: FaultMark, x: float, until: float, number: int, total: int, colour: str) -> str:
     """Return the SVG for one fault: a vertical line with a label.
 
     The line runs from the top of the chart down to the row of the replica that was hit.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ftkit.launcher.messages import Exit
+from ftkit.launcher.messages import NodeExit
 
 POLL_S = 0.5
 """The seconds between two readings of the group's keys in etcd."""
 
 
-class Roster(NamedTuple):
+class NodeRoster(NamedTuple):
     """One reading of the group's keys."""
 
     time: float = 0.0
@@ -21,7 +21,7 @@ class Roster(NamedTuple):
     """The address of node 0."""
     vacant: tuple[int, ...] = ()
     has_spare: bool = False
-    ended: Exit | None = None
+    ended: NodeExit | None = None
     """How the group has ended without this host."""
     error: str = ""
     """Why the keys could not be read."""
@@ -37,7 +37,7 @@ class Election:
 
     def __init__(self, preferred: int | None, lease_ttl: float, now: float) -> None:
         """Begin without a rank. `preferred` is the scheduler's number of this host, if it has one."""
-        self.roster = Roster()
+        self.roster = NodeRoster()
         self.wanted: int | None = None
         """The rank that this host should hold. With None, it gives up the one that it holds."""
         self._preferred = preferred
@@ -49,7 +49,7 @@ class Election:
         self._left: int | None = None
         """The rank from which this host has last stepped aside."""
 
-    def see(self, roster: Roster, *, is_busy: bool) -> None:
+    def see(self, roster: NodeRoster, *, is_busy: bool) -> None:
         """Take a new reading. A host that `is_busy` with its ranks claims only the rank that it had."""
         self.roster = roster
         self._vacant_since = {node: self._vacant_since.get(node, roster.time) for node in roster.vacant}

@@ -18,12 +18,12 @@ from ftkit.core.exits import Failure, Kind
 from ftkit.errors import LEFT_EXIT
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import symptom_of
-from ftkit.launcher.messages import Action, Effect, NodeReport
+from ftkit.launcher.messages import Effect, NodeAction, NodeReport
 from ftkit.launcher.outcome import (
     NO_RESTART,
     STOP_CODES,
     KeeperView,
-    Stage,
+    ScriptStage,
     StartOutcome,
     Symptom,
     shell_code,
@@ -93,9 +93,9 @@ class GroupStart:
 
     def _limit_stage(self, now: float) -> None:
         view = self.outcome.view
-        if view.stage is Stage.IN_JOB:
+        if view.stage is ScriptStage.IN_JOB:
             self._limits.pop("stage", None)
-        elif view.stage is Stage.SETUP:
+        elif view.stage is ScriptStage.SETUP:
             self._limit("stage", now, "--setup-timeout", "the script has not begun to train")
         elif view.failure is None:
             self._limit("stage", now, "--exit-timeout", "the script has left the job, but has not exited")
@@ -141,7 +141,7 @@ class GroupStart:
 
         `raised` is the code of the trainer's exception. Only rank 0 waits for the keeper's last report.
         """
-        is_unreported = rank == 0 and bool(view.incarnation) and view.stage is not Stage.AFTER
+        is_unreported = rank == 0 and bool(view.incarnation) and view.stage is not ScriptStage.AFTER
         has_died = view.failure is not None and not view.failure.error  # A script may catch an exception.
         if status or not (raised or has_died or is_unreported):
             return status
@@ -179,7 +179,7 @@ class GroupStart:
         """Kill the remaining ranks, unless that was done before."""
         if now < self._killed_at:
             self._killed_at = now
-            self._emit(Action.KILL)
+            self._emit(NodeAction.KILL)
 
     def tick(self, now: float) -> bool:
         """Do what is due, and return whether this start is over. A rank may have survived SIGKILL."""
@@ -204,7 +204,7 @@ class GroupStart:
                 self._emit(failed or "asking the ranks to leave at their next step boundary")
             if not lets_ranks_fail:
                 self._has_signalled = True
-                self._emit(Action.TERMINATE)
+                self._emit(NodeAction.TERMINATE)
         self._kill_at = min(self._kill_at, now + min(self._spec.grace_s, self._grace_s(lets_ranks_fail)))
         if self._kill_at <= now < self._killed_at:
             if self.alive:

@@ -25,7 +25,7 @@ import msgspec
 from ftkit.config.addresses import LOOPBACK, AddressRule
 from ftkit.config.values import is_loopback
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.launcher.messages import Hello, Lost, Message, Start, Stranger
+from ftkit.launcher.messages import Message, NodeHello, NodeLost, Start, Stranger
 from ftkit.launcher.refusal import INQUIRY_KEY, UNEXPLAINED, Difference, Names, explain, find_difference
 from transport import net
 
@@ -64,7 +64,7 @@ class Rendezvous:
     assignable: range = range(0)
     """The node ranks from which node 0 chooses, if the one that a node asks for is taken."""
 
-    def open(self, node: int, first_host: str, hello: Hello) -> FirstNode | OtherNode:
+    def open(self, node: int, first_host: str, hello: NodeHello) -> FirstNode | OtherNode:
         """Return a node's connections for one start of the group."""
         return OtherNode(self, first_host, node, hello) if node else FirstNode(self, first_host)
 
@@ -167,7 +167,7 @@ class FirstNode:
         asked = msgspec.json.decode(body, type=int)
         node = next((one for one in (asked, *self._assignable) if one not in self._nodes.values()), None)
         if node is None:  # The other host keeps trying.
-            raise net.Refused(f"the group already has a node {asked}")
+            raise net.HandshakeFailed(f"the group already has a node {asked}")
         if is_loopback(self.address):
             self.address = _own_address(peer.sock)
         self._nodes[peer], self._silences[peer] = node, _Silence(self._silence_s)
@@ -177,7 +177,7 @@ class FirstNode:
         difference = find_difference(self._names, msgspec.json.decode(inquiry, type=tuple[Names, Names]))
         peer.send(msgspec.json.encode(difference))
         self._received.append((0, Stranger(explain(difference))))
-        raise net.Refused(f"the client has a different {difference.value}")
+        raise net.HandshakeFailed(f"the client has a different {difference.value}")
 
     def _heard(self, peer: net.Peer, body: bytes) -> None:
         self._received.append((self._nodes[peer], _DECODER.decode(body)))
@@ -185,13 +185,13 @@ class FirstNode:
 
     def _left(self, peer: net.Peer, why: str) -> None:
         if self._silences.pop(peer, None):
-            self._received.append((self._nodes.pop(peer), Lost(why)))
+            self._received.append((self._nodes.pop(peer), NodeLost(why)))
 
 
 class OtherNode:
     """The connection to node 0, as used by each of the other nodes."""
 
-    def __init__(self, rendezvous: Rendezvous, first_host: str, node: int, hello: Hello) -> None:
+    def __init__(self, rendezvous: Rendezvous, first_host: str, node: int, hello: NodeHello) -> None:
         self._rendezvous = rendezvous
         self._first_host = first_host
         self._node = node
@@ -225,7 +225,14 @@ class OtherNode:
                 return []  # No message has arrived. A timeout of the connection itself has an errno.
             self.close()
             self._dial_at = max(self._dial_at, time.monotonic() + _RETRY_S)
-            return [(0, Lost(self._inquire(), True) if isinstance(error, net.Refused) else Lost(str(error)))]
+            return [
+                (
+                    0,
+                    NodeLost(self._inquire(), True)
+                    if isinstance(error, net.HandshakeFailed)
+                    else NodeLost(str(error)),
+                )
+            ]
 
     def _inquire(self) -> str:
         """Return why node 0 refuses this node. Node 0 may listen on either port."""

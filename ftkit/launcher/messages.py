@@ -8,27 +8,27 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from ftkit.launcher.outcome import StartOutcome
-from ftkit.launcher.restarts import History, Host
+from ftkit.launcher.restarts import NodeHost, RestartHistory
 from ftkit.telemetry.event_log import Event
 
 VERSION = 2
 """The version of the messages. Nodes with different versions refuse each other."""
 
 
-class Hello(msgspec.Struct, frozen=True, tag="hello"):
+class NodeHello(msgspec.Struct, frozen=True, tag="hello"):
     """The first message that a node sends to node 0, whose `flags` must be the same."""
 
     flags: str
-    host: Host
-    history: History
+    host: NodeHost
+    history: RestartHistory
 
 
 class Start(msgspec.Struct, frozen=True, tag="start"):
     """Node 0's message that all nodes have connected. `port` is the port on which the ranks rendezvous."""
 
     port: int
-    hosts: tuple[Host, ...]
-    history: History
+    hosts: tuple[NodeHost, ...]
+    history: RestartHistory
     replica_id: str = ""
     """The group's name on node 0. It holds on all nodes, of which some may lack a scheduler's variables."""
     run_id: str = ""
@@ -42,7 +42,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag="report"):
     """Whether the sender's ranks have exited. Node 0 waits for the other nodes before it says so."""
 
 
-class Lost(msgspec.Struct, frozen=True, tag="lost"):
+class NodeLost(msgspec.Struct, frozen=True, tag="lost"):
     """The notice that the connection to a node has closed, or could not be opened."""
 
     why: str
@@ -56,7 +56,7 @@ class Stranger(msgspec.Struct, frozen=True, tag="stranger"):
     why: str
 
 
-class Exit(msgspec.Struct, frozen=True, tag="exit"):
+class NodeExit(msgspec.Struct, frozen=True, tag="exit"):
     """The end of a node's life. Node 0 sends it to the nodes with which it cannot start."""
 
     code: int
@@ -67,7 +67,7 @@ class Exit(msgspec.Struct, frozen=True, tag="exit"):
     """Whether the command's other replica groups must leave too."""
 
 
-Message: TypeAlias = Hello | Start | NodeReport | Lost | Stranger | Exit
+Message: TypeAlias = NodeHello | Start | NodeReport | NodeLost | Stranger | NodeExit
 
 
 class Send(NamedTuple):
@@ -83,7 +83,7 @@ class Ended(NamedTuple):
     outcome: StartOutcome
 
 
-class Action(Enum):
+class NodeAction(Enum):
     """An effect without arguments."""
 
     CONNECT = auto()
@@ -95,5 +95,5 @@ class Action(Enum):
     KILL = auto()
 
 
-Effect: TypeAlias = Action | Send | Ended | Exit | Event | str
+Effect: TypeAlias = NodeAction | Send | Ended | NodeExit | Event | str
 """A string is for the user. An `Event` is for the event log, and has the machine's monotonic time."""

@@ -27,20 +27,20 @@ from ftkit.launcher.blame import Blame, find_blame
 from ftkit.launcher.election import Election
 from ftkit.launcher.group_start import GroupStart
 from ftkit.launcher.messages import (
-    Action,
     Effect,
     Ended,
-    Exit,
-    Hello,
-    Lost,
     Message,
+    NodeAction,
+    NodeExit,
+    NodeHello,
+    NodeLost,
     NodeReport,
     Send,
     Start,
     Stranger,
 )
 from ftkit.launcher.outcome import StartOutcome, shell_code
-from ftkit.launcher.restarts import MOST_STRIKES, History, Host, Review
+from ftkit.launcher.restarts import MOST_STRIKES, NodeHost, RestartHistory, Review
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.status import REPORT_AFTER_S
 from ftkit.telemetry.event_log import ID_LENGTH, Event
@@ -53,10 +53,10 @@ _WITNESSES = 3
 REFUSED_S = 30.0
 """How long a node asks a node 0 that refuses it. That node may be left over from the previous run."""
 _RELEASE = " with ftkit "
-"""What precedes the release in `Hello.flags`. Earlier releases compare that field, and show it."""
+"""What precedes the release in `NodeHello.flags`. Earlier releases compare that field, and show it."""
 
 
-class Phase(Enum):
+class NodePhase(Enum):
     """What a node is doing. Each docstring names the phase's time limit."""
 
     WAITING = auto()
@@ -80,7 +80,7 @@ class NodeMachine:
         spec: LaunchSpec,
         settings: Settings,
         name: str,
-        host: Host,
+        host: NodeHost,
         now: float,
         *,
         uniform: Callable[[], float],
@@ -93,14 +93,14 @@ class NodeMachine:
         self._host = host
         self._uniform = uniform
         self._new_port = new_port
-        self.phase = Phase.WAITING
-        self.exit: Exit | None = None
+        self.phase = NodePhase.WAITING
+        self.exit: NodeExit | None = None
         self.election = Election(spec.node, settings.lease_ttl, now) if spec.has_spares else None
         self.node = 0 if spec.has_spares else spec.node or 0
         self.first_host = spec.first_host
         self.kept_ranks = [*range(spec.num_ranks)]
         """The original numbers of the node's ranks. `[0, 1, 3]` means that the group has dropped rank 2."""
-        self.history = History()
+        self.history = RestartHistory()
         self.start = Start(0, (), self.history)
         self.attempt = GroupStart(spec, settings, self._emit, now)
         """The current start, or the last one. It takes the events of the ranks and the keeper."""
@@ -108,7 +108,7 @@ class NodeMachine:
         self._now = self._since = self._heard_at = self._beat_at = now
         self._woke_at = -math.inf
         self._refused_at = math.inf
-        self._hellos: dict[int, Hello] = {}
+        self._hellos: dict[int, NodeHello] = {}
         self._report: NodeReport | None = None
         self._told = self._link_error = ""
         self._is_stopped = False
@@ -119,62 +119,62 @@ class NodeMachine:
         return range(self.node * len(self.kept_ranks), (self.node + 1) * len(self.kept_ranks))
 
     @property
-    def hello(self) -> Hello:
+    def hello(self) -> NodeHello:
         """The message with which this node introduces itself."""
-        return Hello(self._spec.flags + _RELEASE + release(), self._host, self.history)
+        return NodeHello(self._spec.flags + _RELEASE + release(), self._host, self.history)
 
     # -- events ------------------------------------------------------------------------------------
 
     def stop(self, now: float, *, at_once: bool = False, notice_s: float | None = None) -> None:
         """End this node. If the group runs, its ranks on all nodes leave first, or are killed `at_once`."""
         self._is_stopped = True
-        if self.phase is Phase.RUNNING:
+        if self.phase is NodePhase.RUNNING:
             self.attempt.note(StartOutcome(stopped=self._host.name, notice_s=notice_s))
             if at_once:
                 self.attempt.kill(now)
         elif self._spec.is_scheduled:
-            self._end(Exit(LEFT_EXIT, "this node has left on request and should be started again", True))
+            self._end(NodeExit(LEFT_EXIT, "this node has left on request and should be started again", True))
         else:
             code = shell_code(self.attempt.outcome.status)
-            self._end(Exit(code, "not restarted, because the launcher is stopping"))
+            self._end(NodeExit(code, "not restarted, because the launcher is stopping"))
 
     def checked(self, status: int) -> None:
         """Take the exit status of the health check."""
         if status == 0:
-            self._enter(Phase.MEETING)
+            self._enter(NodePhase.MEETING)
         elif status in _CANNOT_RUN:  # A misspelled command would retire every host.
             why = f"the shell cannot run the command of --health-check (exit {status})"
-            self._end(Exit(FINAL_EXIT, why, is_replaced=True, ends_host=True))
+            self._end(NodeExit(FINAL_EXIT, why, is_replaced=True, ends_host=True))
         else:
             self._fail_check(describe_code(status))
 
     def receive(self, node: int, message: Message, now: float) -> None:
         """Take a message from another node."""
         self._advance(now)
-        if self.phase is Phase.MEETING:
+        if self.phase is NodePhase.MEETING:
             self._receive_in_meeting(node, message)
-        elif self.phase is Phase.RUNNING and node in self.attempt.others:
+        elif self.phase is NodePhase.RUNNING and node in self.attempt.others:
             if isinstance(message, NodeReport):
                 self.attempt.hear_node(node, message)
-            elif isinstance(message, Lost) and now < self._woke_at + self._settings.lease_ttl:
+            elif isinstance(message, NodeLost) and now < self._woke_at + self._settings.lease_ttl:
                 cause = f"node {self.node} stood still for longer than lease_ttl"
                 self.attempt.lose_node(node, Failure(Kind.LOST, self._host.name), cause)
-            elif isinstance(message, Lost):
+            elif isinstance(message, NodeLost):
                 cause = f"the connection to node {node} was lost ({message.why})"
                 self.attempt.lose_node(node, Failure(Kind.LOST, self.start.hosts[node].name), cause)
 
     def tick(self, now: float) -> list[Effect]:
         """Do what is due, and return the effects of all events since the last call."""
         self._advance(now)
-        if self.phase is Phase.RUNNING:
+        if self.phase is NodePhase.RUNNING:
             self._run()
-        elif self.phase is Phase.WAITING and now >= self._since:
-            self._enter(Phase.SPARE)
-        if self.phase is Phase.SPARE:
+        elif self.phase is NodePhase.WAITING and now >= self._since:
+            self._enter(NodePhase.SPARE)
+        if self.phase is NodePhase.SPARE:
             self._take_place()
-        if self.phase is Phase.CHECKING and now >= self._since + self._settings.timeout:
+        if self.phase is NodePhase.CHECKING and now >= self._since + self._settings.timeout:
             self._fail_check(f"no result within {self._settings.timeout:g} s, the setting timeout")
-        if self.phase is Phase.MEETING:
+        if self.phase is NodePhase.MEETING:
             self._meet()
         effects, self._effects = self._effects, []
         return effects
@@ -190,48 +190,50 @@ class NodeMachine:
                 return
             self.node, self.first_host = self.election.place
             self._emit(f"this host is node {self.node} of {self.name}")
-        self._enter(Phase.MEETING if self._spec.health_check is None else Phase.CHECKING)
+        self._enter(NodePhase.MEETING if self._spec.health_check is None else NodePhase.CHECKING)
 
     def _wait_for_place(self, election: Election) -> None:
         roster = election.roster
         why = f"waiting for a node rank from etcd, and for node 0{roster.error and ': '}{roster.error}"
         if roster.ended is not None:
             code = 1 if roster.ended.code == SICK_EXIT else roster.ended.code  # This host is not broken.
-            self._end(Exit(code, f"{roster.ended.why}, while this host was a spare", True))
+            self._end(NodeExit(code, f"{roster.ended.why}, while this host was a spare", True))
         elif roster.is_spare:
             self._since = roster.time
             self._tell("the group has all its nodes, so this host waits as a spare")
         elif self._now > self._since + self._settings.quorum_timeout:
-            self._end(Exit(1, f"quorum_timeout has passed while {why}", is_replaced=True))
+            self._end(NodeExit(1, f"quorum_timeout has passed while {why}", is_replaced=True))
         elif self._now > self._since + REPORT_AFTER_S:
             self._tell(why)
 
     def _fail_check(self, how: str) -> None:
         why = f"this node has failed its health check ({how}) and must be replaced"
         self._log("health", why, Failure(Kind.HEALTH, self._host.name))
-        self._end(Exit(SICK_EXIT, why, is_replaced=True, ends_host=True))
+        self._end(NodeExit(SICK_EXIT, why, is_replaced=True, ends_host=True))
 
     def _receive_in_meeting(self, node: int, message: Message) -> None:
         if isinstance(message, Stranger):  # Node 0 waits on, because the missing nodes may still come.
             self._link_error = f"; this node has refused a node, because {message.why}"
             return
-        is_refused = isinstance(message, Lost) and message.is_refused
+        is_refused = isinstance(message, NodeLost) and message.is_refused
         self._refused_at = min(self._refused_at, self._now) if is_refused else math.inf
-        if isinstance(message, Lost):
+        if isinstance(message, NodeLost):
             self._hellos.pop(node, None)
             self._link_error = f": {message.why}" if self.node else ""
             if self._now >= self._refused_at + REFUSED_S:
-                self._end(Exit(1, f"node 0 has refused this node for {REFUSED_S:g} s: {message.why}", True))
+                self._end(
+                    NodeExit(1, f"node 0 has refused this node for {REFUSED_S:g} s: {message.why}", True)
+                )
             return
         self._heard_at = self._now
-        if isinstance(message, Hello):
+        if isinstance(message, NodeHello):
             self._greet(node, message)
         elif isinstance(message, Start):
             self._begin(message)
-        elif isinstance(message, Exit):
+        elif isinstance(message, NodeExit):
             self._end(message)
 
-    def _greet(self, node: int, hello: Hello) -> None:
+    def _greet(self, node: int, hello: NodeHello) -> None:
         """Admit a node. If its flags or release differ, only a node that has not run with the group exits."""
         if hello.flags == self.hello.flags:
             self._hellos[node] = hello
@@ -240,7 +242,7 @@ class NodeMachine:
         why = f"node {node} has {flags}, but node 0 has {self._spec.flags}"
         if theirs != release():
             why = describe_mix(f"node {node}", theirs, "node 0", release())
-        end = Exit(FINAL_EXIT, why, is_replaced=True)
+        end = NodeExit(FINAL_EXIT, why, is_replaced=True)
         is_new = not any(one.history.starts for one in (self.hello, *self._hellos.values()))
         if not hello.history.starts:
             self._emit(Send(end, None if is_new else node))
@@ -250,7 +252,7 @@ class NodeMachine:
     def _meet(self) -> None:
         missing = [0] if self.node else sorted({*range(1, self._spec.nodes)} - {*self._hellos})
         if self.election is not None and self._has_lost_place(self.election):
-            self._enter(Phase.SPARE)
+            self._enter(NodePhase.SPARE)
         elif not missing:
             hellos = [self.hello, *(self._hellos[node] for node in range(1, self._spec.nodes))]
             history = max((hello.history for hello in hellos), key=lambda history: history.starts)
@@ -259,7 +261,9 @@ class NodeMachine:
             self._emit(Send(start))
             self._begin(start)
         elif self._now >= self._since + self._settings.quorum_timeout:
-            end = Exit(1, "not all nodes of the group have started within quorum_timeout", is_replaced=True)
+            end = NodeExit(
+                1, "not all nodes of the group have started within quorum_timeout", is_replaced=True
+            )
             self._emit(Send(end) if self.node == 0 else "giving up on the other nodes")
             self._end(end)
         else:
@@ -298,8 +302,8 @@ class NodeMachine:
             others=[0] if self.node else self._hellos,
             is_last_strike=self.history.strikes == MOST_STRIKES - 1,
         )
-        self._enter(Phase.RUNNING)
-        self._emit(Action.SPAWN)
+        self._enter(NodePhase.RUNNING)
+        self._emit(NodeAction.SPAWN)
 
     def _run(self) -> None:
         attempt = self.attempt
@@ -330,12 +334,14 @@ class NodeMachine:
         if decision.retired == self.node:
             self._retire(decision.why)
         elif decision.code is not None:
-            self._end(Exit(decision.code, decision.why, is_replaced=self._is_stopped and decision.code != 0))
+            self._end(
+                NodeExit(decision.code, decision.why, is_replaced=self._is_stopped and decision.code != 0)
+            )
         else:
             if self.election is not None and decision.steps_aside == self.node:
                 self.election.step_aside()
             self._emit(decision.why + self._drop_rank(blame))
-            self._enter(Phase.WAITING, decision.delay_s)
+            self._enter(NodePhase.WAITING, decision.delay_s)
 
     def _drop_rank(self, blame: Blame) -> str:
         """Apply `--min-nproc-per-group`, and return the words that say so."""
@@ -358,35 +364,35 @@ class NodeMachine:
 
     def _retire(self, why: str) -> None:
         self._log("retired", why, Failure(Kind.HEALTH, self._host.name))
-        self._end(Exit(SICK_EXIT, why, is_replaced=True))
+        self._end(NodeExit(SICK_EXIT, why, is_replaced=True))
 
     # -- helpers -----------------------------------------------------------------------------------
 
     def _advance(self, now: float) -> None:
         """Take the time, and notice that this host has stood still for so long that the others give it up."""
-        if self.phase is Phase.RUNNING and now - self._now > self._settings.lease_ttl - 2 * BEAT_S:
+        if self.phase is NodePhase.RUNNING and now - self._now > self._settings.lease_ttl - 2 * BEAT_S:
             self._woke_at = now
         self._now = now
 
-    def _enter(self, phase: Phase, delay_s: float = 0.0) -> None:
-        if phase is Phase.MEETING:
+    def _enter(self, phase: NodePhase, delay_s: float = 0.0) -> None:
+        if phase is NodePhase.MEETING:
             self._hellos = {}
             self._refused_at = math.inf
-            self._emit(Action.CONNECT)
-        elif phase is not Phase.RUNNING and self.phase in (Phase.MEETING, Phase.RUNNING):
-            self._emit(Action.DISCONNECT)
+            self._emit(NodeAction.CONNECT)
+        elif phase is not NodePhase.RUNNING and self.phase in (NodePhase.MEETING, NodePhase.RUNNING):
+            self._emit(NodeAction.DISCONNECT)
         self.phase = phase
         self._since = self._heard_at = self._now + delay_s
         self._told = self._link_error = ""
 
-    def _end(self, end: Exit) -> None:
+    def _end(self, end: NodeExit) -> None:
         if self.exit is None:
             self.exit = end
-            self._enter(Phase.OVER)
+            self._enter(NodePhase.OVER)
             self._emit(end)
 
     def _send_report(self, report: NodeReport) -> None:
-        beats = self._spec.in_place or (self.phase is Phase.MEETING and self.node == 0)
+        beats = self._spec.in_place or (self.phase is NodePhase.MEETING and self.node == 0)
         if self._spec.nodes > 1 and (report != self._report or (beats and self._now >= self._beat_at)):
             self._report = report
             self._beat_at = self._now + BEAT_S

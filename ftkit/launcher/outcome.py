@@ -30,7 +30,7 @@ def shell_code(status: int) -> int:
     return 128 - status if status < 0 else status
 
 
-class Stage(Enum):
+class ScriptStage(Enum):
     """How far a running script is, which determines its time limit."""
 
     SETUP = "setup"
@@ -44,7 +44,7 @@ class Stage(Enum):
 class KeeperView(msgspec.Struct, frozen=True, kw_only=True):
     """What the keeper of the current start has told node 0."""
 
-    stage: Stage = Stage.SETUP
+    stage: ScriptStage = ScriptStage.SETUP
     joined: bool = False
     """Whether the script has contacted the job."""
     incarnation: str = ""

@@ -20,9 +20,9 @@ from ftkit.errors import FtkitError
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.sealing import seal, unseal
-from ftkit.launcher.election import POLL_S, Roster
-from ftkit.launcher.messages import Exit
-from ftkit.launcher.node import NodeMachine, Phase
+from ftkit.launcher.election import POLL_S, NodeRoster
+from ftkit.launcher.messages import NodeExit
+from ftkit.launcher.node import NodeMachine, NodePhase
 from transport.threads import start_daemon
 
 _END_TTL_S = 600
@@ -49,11 +49,11 @@ class Places:
         self._prefix = f"{JobKeys(settings.job).nodes}{settings.replica_id}/{run}/"
         self._nodes = nodes
         self._lease = 0
-        self._roster = Roster()
+        self._roster = NodeRoster()
         self._began_at = math.inf
         """The revision of etcd when this host first read it. An earlier end belongs to another start."""
         self._wanted: int | None = None
-        self._phase = Phase.WAITING
+        self._phase = NodePhase.WAITING
         self._followed_at = time.monotonic()
         self._is_closed = False
         self._wake = threading.Event()
@@ -62,7 +62,7 @@ class Places:
     def follow(self, machine: NodeMachine) -> None:
         """Show the machine the latest reading, and take its wish."""
         assert machine.election is not None, "the group may have spares"
-        machine.election.see(self._roster, is_busy=machine.phase is Phase.RUNNING)
+        machine.election.see(self._roster, is_busy=machine.phase is NodePhase.RUNNING)
         is_urgent = machine.election.wanted != self._wanted or machine.phase is not self._phase
         self._wanted = machine.election.wanted
         self._phase = machine.phase
@@ -70,7 +70,7 @@ class Places:
         if is_urgent:
             self._wake.set()
 
-    def end(self, end: Exit) -> None:
+    def end(self, end: NodeExit) -> None:
         """Tell the spares that the group has ended."""
         with suppress(FtkitError):  # A spare then claims a rank, and waits `quorum_timeout` for the others.
             value = encode(_Entry(code=end.code, why=end.why))
@@ -91,7 +91,7 @@ class Places:
                 if time.monotonic() > self._followed_at + self._settings.timeout:
                     pass  # The launcher is blocked, as by a hung mount, so its place must go to a spare.
                 elif not (self._lease and self._etcd.keep_alive(self._lease)):
-                    self._roster = Roster(
+                    self._roster = NodeRoster(
                         time.monotonic(), error="its lease has expired" if self._lease else ""
                     )
                     lease = self._etcd.grant(self._settings.lease_ttl)
@@ -99,10 +99,10 @@ class Places:
                     self._etcd.put(f"{self._prefix}host-{lease}", encode(self._nodes), lease)
                     self._lease = lease
                 # While the ranks run, only node 0 needs the keys, to count the spares.
-                elif self._phase is not Phase.RUNNING or self._roster.own in (None, 0):
+                elif self._phase is not NodePhase.RUNNING or self._roster.own in (None, 0):
                     self._roster = self._claim(self._read(), self._wanted)
             except (FtkitError, ValueError) as error:
-                self._roster = Roster(time.monotonic(), error=str(error))
+                self._roster = NodeRoster(time.monotonic(), error=str(error))
             self._wake.wait(POLL_S)
 
     def _address_in(self, key: str, value: bytes) -> str:
@@ -110,16 +110,16 @@ class Places:
         host, token = msgspec.json.decode(value, type=_Entry).host, self._settings.token
         return unseal(token, host, key.encode()).decode() if token else host
 
-    def _read(self) -> Roster:
+    def _read(self) -> NodeRoster:
         now = time.monotonic()
         entries, revision = self._etcd.list(self._prefix)
         found = {entry.key.removeprefix(self._prefix): entry for entry in entries}
         self._began_at = min(self._began_at, revision)
         if (end := found.get("end")) and end.mod_revision > self._began_at:
             last = msgspec.json.decode(end.value, type=_Entry)
-            return Roster(now, ended=Exit(last.code, last.why))
+            return NodeRoster(now, ended=NodeExit(last.code, last.why))
         held = {node: found[str(node)] for node in range(self._nodes) if str(node) in found}
-        return Roster(
+        return NodeRoster(
             now,
             own=next((node for node, entry in held.items() if entry.lease == self._lease), None),
             first_host=self._address_in(held[0].key, held[0].value) if 0 in held else None,
@@ -127,7 +127,7 @@ class Places:
             has_spare=sum(name.startswith("host-") for name in found) > self._nodes,
         )
 
-    def _claim(self, roster: Roster, wanted: int | None) -> Roster:
+    def _claim(self, roster: NodeRoster, wanted: int | None) -> NodeRoster:
         """Give up or claim a rank if `roster` differs from this host's wish, and return the result."""
         from ftkit.etcd.client import Put, Unchanged
 

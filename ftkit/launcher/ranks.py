@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 
 from ftkit.config import as_variables
-from ftkit.launcher.node import NodeMachine, Phase
+from ftkit.launcher.node import NodeMachine, NodePhase
 from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import NOT_STARTED, Child, discard, start_rank, with_early_keeper
 from ftkit.launcher.rank_logs import STREAMS
@@ -116,11 +116,11 @@ class Ranks:
     def keep_standbys(self) -> list[str]:
         """Start the standbys once the group trains or this host is a spare. Return messages for the user."""
         machine = self.machine
-        is_spare = machine.phase is Phase.SPARE and bool(
+        is_spare = machine.phase is NodePhase.SPARE and bool(
             machine.election and machine.election.roster.is_spare
         )
-        trains = machine.phase is Phase.RUNNING and machine.attempt.outcome.view.trained
-        if machine.phase is Phase.OVER:
+        trains = machine.phase is NodePhase.RUNNING and machine.attempt.outcome.view.trained
+        if machine.phase is NodePhase.OVER:
             self._standbys.stop()
         elif self._standbys.are_due and (trains or is_spare):
             return self._standbys.start(self._environments(), fit_any_node=is_spare)

@@ -50,7 +50,7 @@ DECLINED = (
 """Why a group ends although no rank has failed. Code 0 would claim that the training has finished."""
 
 
-class Host(NamedTuple):
+class NodeHost(NamedTuple):
     """One command that can be a node. Several commands may have the same host name."""
 
     name: str
@@ -66,7 +66,7 @@ class Replacement(NamedTuple):
     key: str
 
 
-class History(msgspec.Struct, frozen=True, kw_only=True):
+class RestartHistory(msgspec.Struct, frozen=True, kw_only=True):
     """What a group remembers of its earlier starts. Its nodes pass it on to the hosts that join them."""
 
     starts: int = 0
@@ -95,7 +95,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 class Decision(NamedTuple):
     """What a group does after a start."""
 
-    history: History
+    history: RestartHistory
     why: str
     code: int | None = None
     """The group's exit code, or None if it restarts."""
@@ -108,7 +108,12 @@ class Review:
     """One ended start of a group, seen against the earlier ones."""
 
     def __init__(
-        self, spec: LaunchSpec, before: History, outcome: StartOutcome, blame: Blame, hosts: Sequence[Host]
+        self,
+        spec: LaunchSpec,
+        before: RestartHistory,
+        outcome: StartOutcome,
+        blame: Blame,
+        hosts: Sequence[NodeHost],
     ) -> None:
         self._spec = spec
         self._before = before
@@ -117,7 +122,7 @@ class Review:
         self._hosts = hosts
         self._history = self._next_history()
 
-    def _next_history(self) -> History:
+    def _next_history(self) -> RestartHistory:
         before = self._before
         view = self._outcome.view
         if view.trained and view.position > before.furthest:
@@ -267,7 +272,7 @@ class Review:
             return Decision(self._with_replacement(suspects[0]), why, steps_aside=suspects[0])
         return None
 
-    def _with_replacement(self, node: int) -> History:
+    def _with_replacement(self, node: int) -> RestartHistory:
         replacement = Replacement(node, self._hosts[node].id, self._blame.key)
         return replace(self._history, strikes=0, replacements=(*self._history.replacements, replacement))
 

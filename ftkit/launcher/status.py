@@ -20,15 +20,15 @@ from ftkit.keeper.status_pipe import (
     Alone,
     EtcdProbe,
     Exiting,
+    GroupWaits,
     KeeperMessage,
     Position,
     QuorumFormed,
     Remark,
     Saved,
-    Training,
-    Waiting,
+    Trains,
 )
-from ftkit.launcher.outcome import KeeperView, Stage
+from ftkit.launcher.outcome import KeeperView, ScriptStage
 from ftkit.launcher.saving import Saving
 from ftkit.telemetry.audible import PREFIX
 
@@ -58,7 +58,7 @@ The reason changes often while a group joins the job.
 
 
 @dataclass(slots=True)
-class GroupStatus:
+class LaunchedGroup:
     """The status of one replica group across all of its restarts."""
 
     out_since: float
@@ -107,7 +107,7 @@ class StatusTracker:
 
     def __init__(self, job: str, names: Iterable[str], now: float) -> None:
         self._job = job
-        self.groups = {name: GroupStatus(now) for name in names}
+        self.groups = {name: LaunchedGroup(now) for name in names}
         """The status of each group by name. Callers must not modify it."""
         self._first_quorum = 0
         self._remarks: set[str] = set()
@@ -177,7 +177,7 @@ class StatusTracker:
             group.why, group.was_in_quorum = "", True
             group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
-        if isinstance(message, Training):
+        if isinstance(message, Trains):
             group.unit = message.unit
             return self._trains(message.group, group, message.step, now)
         if isinstance(message, Exiting):
@@ -193,7 +193,7 @@ class StatusTracker:
         group.why = message.why
         return []
 
-    def _formed(self, group: GroupStatus, message: QuorumFormed) -> list[str]:
+    def _formed(self, group: LaunchedGroup, message: QuorumFormed) -> list[str]:
         first = not self._first_quorum
         self._first_quorum = self._first_quorum or message.epoch
         if message.epoch > self._first_quorum and group.step is None:
@@ -210,7 +210,7 @@ class StatusTracker:
             return []
         return [f"quorum {message.epoch} has formed, training begins: {names}"]
 
-    def _trains(self, name: str, group: GroupStatus, step: int, now: float) -> list[str]:
+    def _trains(self, name: str, group: LaunchedGroup, step: int, now: float) -> list[str]:
         again = "" if group.step is None else " again"
         tell = group.missed or bool(group.reported and group.step is not None)
         known = max(other.step or 0 for other in self.groups.values())
@@ -271,7 +271,7 @@ class StatusTracker:
         The result is False if no group has tried to save that step.
         """
         view, last = self.groups[name].view, max(group.step or 0 for group in self.groups.values())
-        return view.stage is Stage.AFTER and view.position[1] == last and self._saving.has_failed(last)
+        return view.stage is ScriptStage.AFTER and view.position[1] == last and self._saving.has_failed(last)
 
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
@@ -286,8 +286,10 @@ class StatusTracker:
         """Describe how far training had progressed, for the launcher's final message."""
         trained = [group for group in self.groups.values() if group.step is not None]
         if trained:
-            last = max(trained, key=lambda group: (group.step, group.view.stage is Stage.AFTER))
-            return f"at {last.unit} {last.step}" + ("" if last.view.stage is Stage.AFTER else " or later")
+            last = max(trained, key=lambda group: (group.step, group.view.stage is ScriptStage.AFTER))
+            return f"at {last.unit} {last.step}" + (
+                "" if last.view.stage is ScriptStage.AFTER else " or later"
+            )
         joined = any(group.view.joined for group in self.groups.values())
         return "before any step was trained" if joined else f"before any group had joined job {self._job}"
 
@@ -295,36 +297,36 @@ class StatusTracker:
 def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:
     """Return what is known about a start after one more message of its keeper."""
     if isinstance(message, Alone):
-        return replace(view, stage=Stage.IN_JOB)
+        return replace(view, stage=ScriptStage.IN_JOB)
     view = replace(view, joined=True)
     training, step = view.position
     match message:
         case Position():
-            if view.stage is Stage.AFTER:  # The script has begun another training.
+            if view.stage is ScriptStage.AFTER:  # The script has begun another training.
                 view = KeeperView(joined=True, trained=view.trained)
             position = message.training, message.step
             return replace(
                 view, incarnation=message.incarnation, position=position, directory=message.directory
             )
-        case _ if view.stage is Stage.AFTER:
+        case _ if view.stage is ScriptStage.AFTER:
             return view
-        case Waiting():
-            stage = Stage.IN_JOB if message.why or view.trained else Stage.SETUP
+        case GroupWaits():
+            stage = ScriptStage.IN_JOB if message.why or view.trained else ScriptStage.SETUP
             was_refused = not (message.why or view.incarnation)
             return replace(
                 view, stage=stage, was_spare=message.why.startswith(SPARE), was_refused=was_refused
             )
         case QuorumFormed():
-            stage = Stage.IN_JOB if view.trained else Stage.SETUP
+            stage = ScriptStage.IN_JOB if view.trained else ScriptStage.SETUP
             return replace(
                 view, stage=stage, incarnation=message.incarnation, has_peers=message.num_members > 1
             )
-        case Training():
-            return replace(view, stage=Stage.IN_JOB, trained=True, position=(training, message.step))
+        case Trains():
+            return replace(view, stage=ScriptStage.IN_JOB, trained=True, position=(training, message.step))
         case Exiting():
             return replace(
                 view,
-                stage=Stage.AFTER,
+                stage=ScriptStage.AFTER,
                 position=(training, message.step or step),
                 directory=message.directory or view.directory,
                 asked=message.asked,

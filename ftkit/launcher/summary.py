@@ -6,7 +6,7 @@ import signal
 from collections.abc import Mapping, Sequence
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
-from ftkit.launcher.messages import Exit
+from ftkit.launcher.messages import NodeExit
 from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
@@ -36,14 +36,14 @@ def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
     return verdict[0], f"{names}: {verdict[1]}"
 
 
-class Summary:
+class LaunchSummary:
     """What has become of the replica groups of one command."""
 
     def __init__(self, job: str, status: StatusTracker, signals: Sequence[signal.Signals]) -> None:
         self._job = job
         self._status = status
         self._signals = signals
-        self.exits: dict[str, Exit] = {}
+        self.exits: dict[str, NodeExit] = {}
         """The groups that have ended, in the order of their ends."""
         self._raised: dict[str, Sequence[str]] = {}
         """The traceback of each group's latest failure."""
@@ -69,7 +69,9 @@ class Summary:
         elif not outcome.status and group.was_in_quorum and not outcome.view.asked:
             self._has_result |= self._unsaved_by in ("", name)
         if self._has_result or self._late:  # The training has finished, so nobody has to resume it.
-            self.exits |= {name: Exit(0, end.why) for name, end in self.exits.items() if end.why == DECLINED}
+            self.exits |= {
+                name: NodeExit(0, end.why) for name, end in self.exits.items() if end.why == DECLINED
+            }
 
     @property
     def late_failure(self) -> tuple[str, StartOutcome] | None:

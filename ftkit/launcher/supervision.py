@@ -20,27 +20,27 @@ from ftkit.cloud_notices import Notices
 from ftkit.config import Settings
 from ftkit.config.deadline import Deadline, limit_deadline, request_checkpoint
 from ftkit.etcd.ports import free_port
-from ftkit.keeper.status_pipe import Raised, Trainer
+from ftkit.keeper.status_pipe import Raised, TrainerStarted
 from ftkit.launcher.directory import WorkingDirectory
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.health import HealthCheck
 from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
 from ftkit.launcher.links import FirstNode, OtherNode, Rendezvous
-from ftkit.launcher.messages import Action, Effect, Ended, Exit, Send
-from ftkit.launcher.node import NodeMachine, Phase
-from ftkit.launcher.outcome import Stage, StartOutcome
+from ftkit.launcher.messages import Effect, Ended, NodeAction, NodeExit, Send
+from ftkit.launcher.node import NodeMachine, NodePhase
+from ftkit.launcher.outcome import ScriptStage, StartOutcome
 from ftkit.launcher.output import Console
 from ftkit.launcher.places import Places
 from ftkit.launcher.processes import POLL_S, exited, stop_signals
 from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.ranks import Ranks
 from ftkit.launcher.records import Records, prove_death
-from ftkit.launcher.restarts import Host
+from ftkit.launcher.restarts import NodeHost
 from ftkit.launcher.slurm import ANSWER_S, SlurmJob
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.status_pipe import StatusReader
-from ftkit.launcher.summary import Summary, has_failed_late
+from ftkit.launcher.summary import LaunchSummary, has_failed_late
 from ftkit.telemetry.event_log import Event
 from transport.threads import start_daemon
 
@@ -92,7 +92,7 @@ class Launcher:
         self._signals: list[signal.Signals] = []
         """The stop signals received so far. `_num_handled` counts the ones that have been handled."""
         self._num_handled = 0
-        self._summary = Summary(context.settings.job, self._status, self._signals)
+        self._summary = LaunchSummary(context.settings.job, self._status, self._signals)
         self._records = Records(context.settings, context.say)
         self._links: FirstNode | OtherNode | None = None
         self._check: HealthCheck | None = None
@@ -102,7 +102,7 @@ class Launcher:
         """Whether a signal without a known deadline has arrived."""
 
     def _new_machine(self, name: str) -> NodeMachine:
-        host = Host(socket.gethostname(), uuid.uuid4().hex)
+        host = NodeHost(socket.gethostname(), uuid.uuid4().hex)
         return NodeMachine(
             self._spec,
             self._context.settings,
@@ -122,7 +122,7 @@ class Launcher:
         """Return the command's exit code. Call this on the main thread, as it installs signal handlers."""
         with stop_signals(self._signals, self._spec.signals), self._notices:
             try:
-                while any(group.machine.phase is not Phase.OVER for group in self._groups):
+                while any(group.machine.phase is not NodePhase.OVER for group in self._groups):
                     self._turn()
             finally:
                 self._clean_up()
@@ -174,7 +174,7 @@ class Launcher:
             self._stop_groups(notice_s)
         # An early SIGTERM would kill a script that is saving its result.
         views = [group.machine.attempt.outcome.view for group in self._groups]
-        trains = any(view.trained and view.stage is Stage.IN_JOB for view in views)
+        trains = any(view.trained and view.stage is ScriptStage.IN_JOB for view in views)
         if trains and not self._signals and (notice_s := self._slurm.take_limit(now)) is not None:
             self._say(f"the Slurm job's time limit is near, so the ranks leave within {notice_s:.0f} s")
             self._stop_groups(notice_s)
@@ -237,14 +237,14 @@ class Launcher:
 
     def _read_status(self) -> None:
         for message in self._context.pipe.read():
-            if isinstance(message, Raised | Trainer):
+            if isinstance(message, Raised | TrainerStarted):
                 self._hear_rank(message)
             else:
                 self._say(*self._status.receive(message, time.monotonic()))
 
-    def _hear_rank(self, message: Raised | Trainer) -> None:
+    def _hear_rank(self, message: Raised | TrainerStarted) -> None:
         for group, rank, one in self._running():
-            if isinstance(message, Trainer):
+            if isinstance(message, TrainerStarted):
                 one.adopt(message.pid)
             elif message.pid == one.process.pid:  # A rank may survive its child's exception.
                 group.machine.attempt.rank_raised(rank, message.code, time.monotonic())
@@ -253,12 +253,12 @@ class Launcher:
 
     def _observe(self, group: Ranks, now: float) -> None:
         machine = group.machine
-        if machine.phase is Phase.RUNNING and machine.node == 0:
+        if machine.phase is NodePhase.RUNNING and machine.node == 0:
             machine.attempt.hear_keeper(self._status.view(machine.name), now)
         machine.attempt.see_suspended([r for r, one in group.running.items() if one.is_suspended], now)
 
     def _checking(self) -> list[NodeMachine]:
-        return [group.machine for group in self._groups if group.machine.phase is Phase.CHECKING]
+        return [group.machine for group in self._groups if group.machine.phase is NodePhase.CHECKING]
 
     def _keep_check(self) -> None:
         """Run one health check for all groups that wait for one."""
@@ -288,14 +288,14 @@ class Launcher:
         match effect:
             case str():
                 self._say(f"{machine.name}: {effect}")
-            case Action.CONNECT if self._rendezvous is not None:
+            case NodeAction.CONNECT if self._rendezvous is not None:
                 self._links = self._rendezvous.open(machine.node, machine.first_host, machine.hello)
-            case Action.DISCONNECT if self._links is not None:
+            case NodeAction.DISCONNECT if self._links is not None:
                 self._links.close()
                 self._links = None
             case Send() if self._links is not None:
                 self._links.send(*effect)
-            case Action.SPAWN:
+            case NodeAction.SPAWN:
                 if self._spec.binds_to_links and self._links is not None:
                     group.bind_to(self._links.address)
                 self._directory.enter()
@@ -307,7 +307,7 @@ class Launcher:
                 self._status.started(machine.name, now)
                 self._say(*(f"{machine.name}: {text}" for text in group.spawn(now)))
                 warn_about_leftovers(self._context.say)
-            case Action.TERMINATE | Action.KILL:
+            case NodeAction.TERMINATE | NodeAction.KILL:
                 if machine.attempt.outcome.stopped:  # The notice may be another node's.
                     self._tell_deadline(machine.attempt.outcome.notice_s)
                 self._signal(group, effect)
@@ -315,13 +315,13 @@ class Launcher:
                 self._records.log(effect, machine.history.directory)
             case Ended():
                 self._start_ended(machine, effect.outcome)
-            case Exit():
+            case NodeExit():
                 self._exit(machine.name, effect, now)
 
-    def _signal(self, group: Ranks, action: Action) -> None:
+    def _signal(self, group: Ranks, action: NodeAction) -> None:
         forwarded = next((number for number in self._signals if number in self._spec.signals), None)
         for process in group.running.values():
-            if action is Action.KILL:
+            if action is NodeAction.KILL:
                 process.kill()
             else:
                 process.terminate(forwarded)
@@ -335,7 +335,7 @@ class Launcher:
             # This node's ranks are reaped, so that start cannot commit any more (I3).
             start_daemon("ftkit-proof", prove_death, self._context.settings, outcome.view.incarnation)
 
-    def _exit(self, name: str, end: Exit, now: float) -> None:
+    def _exit(self, name: str, end: NodeExit, now: float) -> None:
         self._summary.exits[name] = end
         if len(self._groups) > 1 or not self._spec.is_scheduled:
             self._say(f"{name}: {end.why}")

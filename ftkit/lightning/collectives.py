@@ -18,7 +18,7 @@ _OWN_BARRIERS = ("pre_setup", "post_setup", "run-stage", "_CheckpointConnector.r
 """Lightning's barriers before the loop. If they waited, a replica that hangs there would stop the job."""
 
 
-class Collectives(Sections):
+class StrategyCollectives(Sections):
     """The methods of the strategy through which replicas exchange values."""
 
     @property

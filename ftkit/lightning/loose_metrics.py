@@ -42,9 +42,9 @@ class _Job:
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
         self._before: dict[int, Savepoint] = {}
-        """Snapshots of the metrics that the current step has updated, keyed by `id(metric)`.
+        """Savepoints of the metrics that the current step has updated, keyed by `id(metric)`.
 
-        Each snapshot holds the totals from before the step. They are restored if the step fails.
+        Each savepoint holds the totals from before the step. They are restored if the step fails.
         """
 
     @property
@@ -57,7 +57,7 @@ class _Job:
         return job if job is not None and not job.has_ended and job._prepared.manager.quorum_id else None
 
     def count(self, metric: Any, is_added: bool) -> None:
-        """Record that a metric is about to be updated, and snapshot its totals in case the step fails."""
+        """Record that a metric is about to be updated, and save its totals in case the step fails."""
         is_divided = self._prepared.is_dealing and self._prepared.has_model_in_training()
         if is_divided and id(metric) not in self._before:
             self._before[id(metric)] = save_totals([metric], {})
@@ -65,7 +65,7 @@ class _Job:
             vars(metric)[_IS_DIVIDED] = is_divided
 
     def begin_iteration(self) -> Callable[[], None]:
-        """Forget the snapshots, and return the function that undoes the new iteration's metric updates."""
+        """Forget the savepoints, and return the function that undoes the new iteration's metric updates."""
         self._before = {}
         return self._take_back
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from ftkit.data.part_watch import Marks, marks_of
-from ftkit.data.parts import Part, Parts
+from ftkit.data.parts import Parts, PlannedPart
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
@@ -25,7 +25,7 @@ _EDITED = (
 )
 
 
-def _transfer_key(part: Part) -> str:
+def _transfer_key(part: PlannedPart) -> str:
     return f"{part.key}/transfer"
 
 
@@ -79,7 +79,7 @@ class PartRunner:
             plugin.post_backward(result.closure_loss, module)
         return result
 
-    def _transfer(self, part: Part) -> Any:
+    def _transfer(self, part: PlannedPart) -> Any:
         if not part.is_moved:
             with seeded(_transfer_key(part), global_generators()):
                 part.batch, part.is_moved = inside.transfer(self._trainer, part.batch), True

@@ -41,7 +41,7 @@ def ended() -> dict[str, str]:
     return {_NAME: text} if fits and len(text) < _MOST_BYTES else {}
 
 
-class Launcher:
+class SkippingLauncher:
     """A Lightning launcher that skips a `fit` if the other replicas have already finished it."""
 
     is_interactive_compatible = True

@@ -75,9 +75,9 @@ class Steps(CommonStrategy):
         until Lightning starts its next batch.
         """
         self._failed: list[Savepoint] = []
-        """Snapshots of the LR schedulers, taken after an optimizer step that failed and was skipped.
+        """Savepoints of the LR schedulers, taken after an optimizer step that failed and was skipped.
 
-        The script still calls `scheduler.step()` afterwards. Restoring a snapshot undoes that call. The list
+        The script still calls `scheduler.step()` afterwards. Restoring a savepoint undoes that call. The list
         is used only with manual optimization.
         """
 
@@ -363,7 +363,7 @@ class Steps(CommonStrategy):
     def _drop(self, optimizer: Any) -> None:
         """Give up on a manual optimizer step that has failed.
 
-        The optimizer's LR schedulers are snapshotted, so that the `scheduler.step()` calls that follow can be
+        The optimizer's LR schedulers are saved, so that the `scheduler.step()` calls that follow can be
         undone.
         """
         logger.warning(

@@ -18,7 +18,7 @@ from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
-from ftkit.lightning.collectives import Collectives
+from ftkit.lightning.collectives import StrategyCollectives
 from ftkit.lightning.loaders import TrainingLoaders, plan_estimate, whole
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.objects import broadcast
@@ -31,7 +31,7 @@ from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
 from ftkit.runtime.state.objects import check_objects
 
 
-class ReplicaStrategy(Steps, Collectives):
+class ReplicaStrategy(Steps, StrategyCollectives):
     """The methods that turn Lightning's `SingleDeviceStrategy` into one process of a fault tolerant job."""
 
     _stop: type[Exception]
@@ -84,7 +84,7 @@ class ReplicaStrategy(Steps, Collectives):
     # -- one fit -------------------------------------------------------------------------------------
 
     def _configure_launcher(self) -> None:
-        self._launcher = past.Launcher(self._skip_fit, self._stop)
+        self._launcher = past.SkippingLauncher(self._skip_fit, self._stop)
 
     def _skip_fit(self, state: Any) -> None:
         """Load the results of a fit that the peers have finished.

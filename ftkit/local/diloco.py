@@ -2,7 +2,7 @@
 
 A round is one such synchronization, and a fragment is the part of the model that a round averages. The
 training thread does its part in hooks on the inner optimizer's `step()`. The hooks count the steps, and let
-each round take a snapshot of the model. They also merge the round's result into the model. All communication
+each round take a capture of the model. They also merge the round's result into the model. All communication
 between replicas runs on a background thread (`ftkit.local.round_thread`).
 """
 
@@ -66,12 +66,12 @@ class DiLoCo:
         bucket_cap_mb: the size of a bucket in MiB.
         should_quantize: send 8-bit integers (True or "int8") or 4-bit integers ("int4"). The quantization
             error is sent in later rounds.
-        fragment_sync_delay: how many inner steps training continues between copying a fragment (the snapshot)
+        fragment_sync_delay: how many inner steps training continues between copying a fragment (the capture)
             and writing the averaged result into the model (the merge). None allows as many steps as needed,
             so training never waits for a slower replica.
         fragment_update_alpha: the weight, from 0 to 1, that a merge gives to the replica's local parameters.
         num_fragments: the number of fragments of about equal size into which the model is split.
-        keep_overlap: whether to keep the updates made between snapshot and merge. False selects the rule of
+        keep_overlap: whether to keep the updates made between capture and merge. False selects the rule of
             the Streaming DiLoCo paper.
         schedulers: learning rate schedulers that ftkit steps after each inner step. If a fast replica takes
             extra inner steps in a round, those do not advance the schedulers. All replicas, including new

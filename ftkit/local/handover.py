@@ -32,13 +32,13 @@ T = TypeVar("T")
 class RoundStage(enum.Enum):
     """The stages of one synchronization, as the training thread sees them.
 
-    A snapshot is the copy of the model's weights that is averaged with the other replicas.
+    A capture is the copy of the model's weights that is averaged with the other replicas.
     """
 
     RESTING = "no round is due, and no manager step has started"
-    GATHERING = "the replicas wait for each other before they take their snapshots"
-    GATHERED = "all replicas have arrived; the snapshot is due at the end of this inner step"
-    COPYING = "the snapshot is being copied, and the next inner step waits for the copy"
+    GATHERING = "the replicas wait for each other before they take their captures"
+    GATHERED = "all replicas have arrived; the capture is due at the end of this inner step"
+    COPYING = "the capture is being copied, and the next inner step waits for the copy"
     REDUCING = "the update is being reduced, voted on and applied, which is retried on failure"
     DONE = "the round is committed, but not merged into the model yet"
 
@@ -46,7 +46,7 @@ class RoundStage(enum.Enum):
 class RoundRequest(NamedTuple):
     """A request from the training thread to start a round."""
 
-    snapshot: bool
+    capture: bool
     """Whether the background thread should copy the model's weights right away.
 
     If False, it first waits until all replicas are ready to synchronize. Training continues meanwhile.
@@ -193,7 +193,7 @@ class Handover(Generic[T]):
         Training continues until all replicas are ready. The weights are copied only then.
         """
         self.state, self.failed = RoundStage.GATHERING, False
-        self._ask(RoundRequest(snapshot=False))
+        self._ask(RoundRequest(capture=False))
 
     def offer(self, *, held: bool = False, firmly: bool = False) -> None:
         """Ask the background thread to copy the model's weights now, so that they can be averaged.
@@ -241,7 +241,7 @@ class Handover(Generic[T]):
         quorum.
         """
         self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
-        if received:  # an earlier snapshot is now obsolete
+        if received:  # an earlier capture is now obsolete
             self.received, self.state, self._request = True, RoundStage.RESTING, None
         elif committed:
             self.state = RoundStage.DONE

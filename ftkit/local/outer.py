@@ -5,7 +5,7 @@ a round's result is merged into the model, updates that were not sent yet are ke
 runs the all-reduce. In the formulas, x is the model's local parameters, and w is a replica's weight in the
 average.
 
-    d  = G - s                     this replica's pseudo-gradient; s is its snapshot of x
+    d  = G - s                     this replica's pseudo-gradient; s is its capture of x
     D  = sum(w q) / sum(w)         the mean over the replicas; q is the part of d that was sent
     G' = outer step (G, D)
     x += (1 - alpha) (G' - G + q)  the merge
@@ -240,8 +240,8 @@ class GlobalParameters:
         contribute its parameter updates.
         """
         begin = len(self.fragments[fragment].parameters)
-        snapshots, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
-        for (tensor, mine), (_, ours) in islice(zip(snapshots, values, strict=True), begin, None):
+        captures, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
+        for (tensor, mine), (_, ours) in islice(zip(captures, values, strict=True), begin, None):
             mine.copy_(tensor)
             if not torch.isfinite(mine).all():
                 tensor.copy_(ours)
@@ -322,7 +322,7 @@ class GlobalParameters:
 
         The sum is divided by `contributors`. `sent` means that this replica contributed to the sum. Pass
         `unchanged=True` if the sum contains this replica's whole update and the replica has not trained since
-        the snapshot. In that case the merge makes the model bitwise equal to the global parameters.
+        the capture. In that case the merge makes the model bitwise equal to the global parameters.
         `rates` replace the learning rates of the script's outer optimizer.
         """
         values = self.values[fragment]

@@ -64,7 +64,7 @@ class RoundThread:
         REDUCING lasts from the copy of the weights until the commit. The stage is kept when replicas join or
         fail, so that a retry can use the same copy.
         """
-        self._request = RoundRequest(snapshot=False)
+        self._request = RoundRequest(capture=False)
         """The training thread's request that started the current round."""
         self._healed = self._has_completed_round = False
         """What happened while this replica joined the latest quorum.
@@ -267,7 +267,7 @@ class RoundThread:
         try:
             self._round.meet(self._peers)
             if self._stage is RoundStage.GATHERING:
-                self._wait_for_snapshot()
+                self._wait_for_capture()
         except GroupError as error:
             logger.info("the synchronization round failed and will be retried: %s", error)
             return
@@ -292,12 +292,12 @@ class RoundThread:
     def _begin(self) -> None:
         """Take the training thread's pending request, and start the round that it asks for."""
         self._request = self.handover.take_request()
-        if self._request.snapshot:
+        if self._request.capture:
             self._copy()
         else:
             self._stage = RoundStage.GATHERING
 
-    def _wait_for_snapshot(self) -> None:
+    def _wait_for_capture(self) -> None:
         """Wait for the training thread to finish its current optimizer step, and then copy the weights.
 
         Raises `GroupError` if training ends first.

@@ -118,7 +118,7 @@ class FragmentRound:
         `SampleAllocator.fingerprint`.
         """
         self.rates: list[float] = []
-        """The learning rates of the script's outer optimizer, as they were at the snapshot."""
+        """The learning rates of the script's outer optimizer, as they were at the capture."""
         self._agreed_rates: list[float] = []
         self.sound = True
         """Whether this replica's parameters are finite."""
@@ -175,7 +175,7 @@ class FragmentRound:
     # -- the round -----------------------------------------------------------------------------------
 
     def copy(self) -> None:
-        """Copy the current fragment's parameters from the model into the snapshot."""
+        """Copy the current fragment's parameters from the model into the capture."""
         self._global.take(self.fragment)
 
     def prepare(self, peers: Peers) -> None:

@@ -2,8 +2,8 @@
 
 The state is mostly saved within `optimizer.step()`, when the script may have counted the step but has not yet
 stepped its scheduler. A new process loads the state before its loop, and so runs the start of that iteration
-a second time. Its first inner step is therefore a *dry run*, whose update sees no gradients. When the script
-reaches the point of the save, the values other than tensors are loaded again.
+a second time. Its first inner step is therefore a *dry run*, whose update sees no gradients. When the
+script reaches the point of the save, the values other than tensors are loaded again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
 """

@@ -178,7 +178,7 @@ class Loops(Feature):
                         self._repeats.enter_context(undone(self._state))
                     self._repeats.enter_context(without_new_groups(self._state))
                 case Do.BEGIN_UNCOUNTED:
-                    self._repeats.enter_context(self._driver.dry_run())
+                    self._repeats.enter_context(self._driver.uncounted_step())
                 case Do.MARK_TAIL:
                     self._tail_mark, self._tail_numbers = self.small.savepoint(), self.small.numbers()
                 case Do.REPLAY_TAIL:
@@ -390,13 +390,13 @@ class Loops(Feature):
 
     def is_at_end(self, source: BatchSource[Any]) -> bool:
         """Return whether the source's latest batch is the last of its data loop, as an example always is."""
-        return self._step.is_dry or source.has_ended(self.script.epoch)
+        return self._step.is_uncounted or source.has_ended(self.script.epoch)
 
     def _needs_example(self, name: str) -> bool:
         """Return whether a data loop runs uncounted. Its body gets examples from other loaders too."""
         is_running = name == self.script.uncounted_loop
         self._carry_out(self.script.offer_example(name, in_step=self._step.started))
-        return self._step.is_dry and not is_running
+        return self._step.is_uncounted and not is_running
 
     def _begin_step(self, name: str, has_ended: Callable[[], bool]) -> bool:
         """Begin a step for the data loop `name` unless one is running. Return False if that loop must end.

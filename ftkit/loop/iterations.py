@@ -1,8 +1,9 @@
 """Run each iteration of the script's loop as a transaction, by carrying out what `core/iteration.py` decides.
 
-A GAN or a round of PPO makes several updates from one batch, and the replicas commit each one separately. A
-replica can join only at the top of the loop, so the iteration is the unit that repeats. This module owns the
-savepoint from its start. A loader *enlists* when an update on its batches is committed. Those batches stay
+An iteration of a GAN or of PPO makes several updates from one batch, and the replicas commit each one
+separately. A replica can join only at the top of the loop, so the iteration is the unit that repeats. This
+module owns the savepoint from its start. A loader *enlists* when an update on its batches is committed. Those
+batches stay
 *pending* until the iteration ends, and return if it is undone. Without a savepoint, each commit is final.
 
 A script's own loop repeats an iteration by asking for the next batch. A Trainer cannot do that, so its
@@ -18,7 +19,7 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from ftkit.core.iteration import Progress
+from ftkit.core.iteration import IterationProgress
 from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
@@ -143,7 +144,7 @@ class Iterations(Feature):
     def take_back(self) -> None:
         """Return to the start of the iteration if it must be repeated."""
         if self.must_repeat:
-            if self._machine.progress is Progress.SPOILED:
+            if self._machine.progress is IterationProgress.SPOILED:
                 self._start.restore()
                 self._release(is_kept=False)
             for undo in self._undo:
@@ -158,7 +159,7 @@ class Iterations(Feature):
 
     def keep(self) -> None:
         """End the iteration with whatever it has committed, because the script cannot repeat it."""
-        if self._machine.progress is Progress.SPOILED:
+        if self._machine.progress is IterationProgress.SPOILED:
             self._warn(_NOT_REPEATED)
         self._turns.end_batch(is_whole=self._machine.is_intact)
         self._machine.close()

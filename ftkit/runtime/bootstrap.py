@@ -31,7 +31,7 @@ from ftkit.groups.store import RendezvousStore, join_address
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, SetupStatus, ToRank, Welcome
 from ftkit.keeper.processes import pid_space
-from ftkit.keeper.status_pipe import StatusWriter, Trainer
+from ftkit.keeper.status_pipe import StatusWriter, TrainerStarted
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.quorum.mailbox import Mailbox
@@ -130,7 +130,7 @@ class Bootstrap:
         This method does not join the job; `join` does.
         """
         settings = self._settings
-        StatusWriter(*launch_pipe()).send(Trainer(os.getpid()))
+        StatusWriter(*launch_pipe()).send(TrainerStarted(os.getpid()))
         if settings.group_rank == 0:
             self.store = RendezvousStore(settings.bind, settings.advertise)
             if settings.group_world_size > 1 and settings.is_on_one_host:

@@ -40,7 +40,7 @@ from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
-from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
@@ -219,7 +219,7 @@ class Engine:
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
-        membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
+        membership = Attendance(quorums) if self.checkpoints is None else self.checkpoints.membership
         self.state.register("ftkit", self.step.load_entries, self.step.save_entries)
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
         self.random_streams = RandomStreams(self.state, quorums.rank, settings.group_rank)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from ftkit.core.model import FRESH
 from ftkit.core.script import Script
-from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
@@ -27,7 +27,7 @@ class Succession:
         standing: Standing,
         writer: Writer,
         script: Script,
-        membership: Membership,
+        membership: Attendance,
         store: Callable[[], str],
     ) -> None:
         """`store` returns the address of the group's rendezvous store."""

@@ -1,7 +1,7 @@
 """Attach ftkit to a Hugging Face Trainer through a callback.
 
 Some Trainer methods have no callback hook, so the callback wraps them on the Trainer instance. During
-`train()`, these wrappers forward to a `Run` object.
+`train()`, these wrappers forward to a `TrainCall` object.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ftkit.runtime.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.main_process import MainProcess
-from ftkit.transformers.run import WRAPPED, Run, rank_before_join
+from ftkit.transformers.run import WRAPPED, TrainCall, rank_before_join
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self.manager: Manager | None = None
         """The manager of this replica, which is set when `train()` is called."""
         self._settings = settings
-        self._run: Run | None = None
+        self._run: TrainCall | None = None
         self._num_trainings = 0
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -143,7 +143,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self.manager = own or self._create_manager(trainer.args)
         self._num_trainings += 1
         with self.manager as manager:  # the manager suppresses the error if its peers are past this call
-            self._run = Run(manager, trainer, main)
+            self._run = TrainCall(manager, trainer, main)
             try:
                 return self._run.train(lambda folder: train(folder, *args, **kwargs), resume_from_checkpoint)
             finally:
@@ -153,7 +153,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         trainer.is_in_train = False
         return TrainOutput(trainer.state.global_step, 0.0, {})
 
-    def _running(self) -> Run:
+    def _running(self) -> TrainCall:
         if self._run is None:
             raise ConfigError("pass FtkitCallback to the Trainer's constructor: Trainer(callbacks=[...])")
         return self._run
@@ -175,10 +175,10 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         self._running().end_step(control)
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Accept the call of a subclass. `Run` handles this event, because it may have to withhold it."""
+        """Accept the call of a subclass. `TrainCall` handles this event, which it may have to withhold."""
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Accept the call of a subclass. `Run` handles this event, because it may have to withhold it."""
+        """Accept the call of a subclass. `TrainCall` handles this event, which it may have to withhold."""
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""

@@ -16,7 +16,7 @@ from ftkit.manager import Manager, state_of
 logger = logging.getLogger(__name__)
 
 
-class Limits:
+class StepLimits:
     """Tracks how many steps one call of `Trainer.train()` should run, and whether it has finished."""
 
     def __init__(self, manager: Manager, trainer: Any) -> None:

@@ -23,7 +23,7 @@ from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
-from ftkit.transformers.parts import PartRunner
+from ftkit.transformers.parts import DrawnParts
 from ftkit.transformers.trainer_inside import batch_size_of
 
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
@@ -43,7 +43,7 @@ class EpochLoader(LoaderProxy):
         self._manager, self._trainer, self._processes = manager, trainer, processes
         self._loader = loader
         self.batches: Any
-        self.runner = PartRunner(manager, trainer, processes)
+        self.runner = DrawnParts(manager, trainer, processes)
         if generates(trainer) and manager.settings.planned_batch:
             raise ConfigError(
                 f"planned_batch does not support {type(trainer).__name__}, which generates batches"

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ftkit.accelerate.processes import Processes
-from ftkit.data.parts import Part, Parts
+from ftkit.data.parts import Parts, PlannedPart
 from ftkit.data.proxy import patched
 from ftkit.manager import Manager, passes_of
 
@@ -17,7 +17,7 @@ _IGNORED = -100
 """The label that the Trainer does not count."""
 
 
-class PartRunner:
+class DrawnParts:
     """The parts that one step has drawn and not run yet."""
 
     def __init__(self, manager: Manager, trainer: Any, processes: Processes) -> None:
@@ -59,7 +59,7 @@ class PartRunner:
             return gather(data, *args, **kwargs)
 
 
-def _counted(part: Part) -> Any:
+def _counted(part: PlannedPart) -> Any:
     """Return a part's batch, without its labels if it is a filler."""
     if not part.is_filler:
         return part.batch

@@ -33,7 +33,7 @@ from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
 from ftkit.transformers.generation_size import divide_generation_batch
-from ftkit.transformers.limits import Limits
+from ftkit.transformers.limits import StepLimits
 from ftkit.transformers.loader import EpochLoader
 from ftkit.transformers.loggers import Loggers
 from ftkit.transformers.main_process import MainProcess
@@ -52,13 +52,13 @@ A new attempt is made when the replica that was writing has died.
 """
 
 
-class Run:
+class TrainCall:
     """One call of `Trainer.train()` on this replica."""
 
     _loader: EpochLoader
     _replica: Replica
     _parts: TrainerParts
-    _limits: Limits
+    _limits: StepLimits
 
     def __init__(self, manager: Manager, trainer: Any, main: MainProcess) -> None:
         self._main = main
@@ -167,7 +167,7 @@ class Run:
         options = {} if trainer.is_fsdp_enabled else ddp_options(trainer.accelerator)
         self._replica = replicate_model(manager, trainer.model, **options)
         self._runtime.follow_scaler(trainer.accelerator.scaler)
-        self._limits = Limits(manager, trainer)
+        self._limits = StepLimits(manager, trainer)
         self._parts = TrainerParts(trainer, optimizer, self._limits, self._runtime.objects().values())
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         state_of(manager).postpone_saves_while(self._is_between_epochs)
@@ -466,20 +466,20 @@ class Run:
 
 
 WRAPPED: dict[str, Method] = {
-    "get_train_dataloader": Run.get_train_dataloader,
-    "get_batch_samples": Run.get_batch_samples,
-    "training_step": Run.training_step,
-    "evaluate": Run.evaluate,
-    "predict": Run.evaluate,
-    "log": Run.log,
-    inside.COUNT_ITEMS: Run.count_items,
-    inside.COUNT_TOKENS: Run.track_tokens,
-    inside.LOAD_BEST_MODEL: Run.load_best_model,
-    inside.LOAD_RNG_STATE: Run.load_rng_state,
-    inside.RUN_EPOCH: Run.run_epoch,
-    inside.SAVE_CHECKPOINT: Run.save_checkpoint,
+    "get_train_dataloader": TrainCall.get_train_dataloader,
+    "get_batch_samples": TrainCall.get_batch_samples,
+    "training_step": TrainCall.training_step,
+    "evaluate": TrainCall.evaluate,
+    "predict": TrainCall.evaluate,
+    "log": TrainCall.log,
+    inside.COUNT_ITEMS: TrainCall.count_items,
+    inside.COUNT_TOKENS: TrainCall.track_tokens,
+    inside.LOAD_BEST_MODEL: TrainCall.load_best_model,
+    inside.LOAD_RNG_STATE: TrainCall.load_rng_state,
+    inside.RUN_EPOCH: TrainCall.run_epoch,
+    inside.SAVE_CHECKPOINT: TrainCall.save_checkpoint,
 }
-"""Maps the name of each wrapped Trainer method to the `Run` method that wraps it.
+"""Maps the name of each wrapped Trainer method to the `TrainCall` method that wraps it.
 
 The wrapper receives the Trainer's original method as an argument.
 """

@@ -29,7 +29,7 @@ from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.generations import LOCAL_TO_TRL
-from ftkit.transformers.limits import Limits
+from ftkit.transformers.limits import StepLimits
 
 _LOCAL_FIELDS = (
     "is_local_process_zero",
@@ -57,7 +57,7 @@ class TrainerParts:
     """
 
     def __init__(
-        self, trainer: Any, optimizer: Optimizer, limits: Limits, declared: Collection[object]
+        self, trainer: Any, optimizer: Optimizer, limits: StepLimits, declared: Collection[object]
     ) -> None:
         """The objects in `declared` carry their own state, so nothing else of them is sent."""
         self._declared = declared

@@ -104,10 +104,10 @@ def test_constant_buffers_cost_no_message_and_are_not_read(replicas, monkeypatch
         engine, counts = manager._engine, []
         for step in range(5):
             optimizer.zero_grad()
-            rounds, read = engine.connections.votes._round, len(summed)
+            rounds, read = engine.connections.votes._number, len(summed)
             ddp(data(rank, step)).backward()
             optimizer.step()
-            ballots = engine.connections.votes._round - rounds
+            ballots = engine.connections.votes._number - rounds
             counts.append((engine.step.collectives.num_begun, ballots, len(summed) - read))
         return counts
 

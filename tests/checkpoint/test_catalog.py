@@ -5,7 +5,7 @@ import json
 import msgspec
 
 from ftkit.checkpoint import catalog
-from ftkit.checkpoint.manifest import Manifest, checksum, dump, parse
+from ftkit.checkpoint.manifest import CheckpointManifest, checksum, dump, parse
 from ftkit.checkpoint.store import CheckpointStore
 from tests.checkpoint.helpers import save, weights
 
@@ -36,6 +36,6 @@ def test_the_checksum_covers_the_compact_form_of_pythons_json(tmp_path):
     manifest = save(CheckpointStore(tmp_path), {"größe": weights(0), "eps": 1e-8}, 1).manifest
     content = json.loads(dump(manifest))
     for raw in (dump(manifest), json.dumps(content, indent=2).encode()):
-        assert parse(raw, Manifest, "path") == manifest
+        assert parse(raw, CheckpointManifest, "path") == manifest
     assert content.pop("checksum") == checksum(json.dumps(content, separators=(",", ":")).encode())
     assert content == json.loads(msgspec.json.encode(manifest))

@@ -277,7 +277,7 @@ def test_an_invalid_manifest_with_a_valid_checksum_is_refused(tmp_path, store, e
     path = tmp_path / "run" / checkpoint.name / "manifest.json"
     edited = edit(path.read_text(), checkpoint.name)
     assert edited != path.read_text()
-    path.write_bytes(format_.dump(msgspec.json.decode(edited, type=format_.Manifest)))
+    path.write_bytes(format_.dump(msgspec.json.decode(edited, type=format_.CheckpointManifest)))
     with pytest.raises(NoUsableCheckpoint, match="not valid"):
         resume(store)
 

@@ -4,12 +4,12 @@ import os
 import shutil
 from pathlib import Path
 
-from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.parts import HostParts
 from ftkit.core.model import Version
 
 
 def test_the_room_is_measured_while_another_rank_deletes_an_old_snapshot(tmp_path, monkeypatch):
-    parts, version, scan = Parts(str(tmp_path), "checkpoints", "a"), Version(1, 20), os.scandir
+    parts, version, scan = HostParts(str(tmp_path), "checkpoints", "a"), Version(1, 20), os.scandir
     parts.make_folder(version)
     old = parts.path(version, 0).parent
 

@@ -16,7 +16,7 @@ import pytest
 
 from ftkit.cli.control import holders_of_state
 from ftkit.core.model import Control, Finished, JobConfig, Quorum, QuorumMember, Record, Ticket, Version
-from ftkit.dashboard.job import Job
+from ftkit.dashboard.job import JobView
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import Stats
@@ -204,7 +204,7 @@ def test_only_live_and_up_to_date_members_hold_the_state() -> None:
     names = ("ahead", "behind", "healed", "restarted", "gone")
     versions = {"behind": Version(3, 5), "healed": Version(3, 5)}
     entries = tuple(QuorumMember(name, "i", versions.get(name, Version(4, 8))) for name in names)
-    job = Job("j", quorum=Quorum(id=5, members=entries), stats={"behind": stats("behind", 4)})
+    job = JobView("j", quorum=Quorum(id=5, members=entries), stats={"behind": stats("behind", 4)})
     job.stats["healed"] = stats("healed", 5)
     job.members = {name: record(name) for name in names[:3]}
     job.members["restarted"] = msgspec.structs.replace(record("restarted"), incarnation="j")

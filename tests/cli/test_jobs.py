@@ -7,7 +7,7 @@ import pytest
 from ftkit.cli.main import main
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Departed, Finished, JobConfig, Quorum, QuorumMember, Record, Version
-from ftkit.etcd.channel import Channel
+from ftkit.etcd.channel import EtcdChannel
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
 from ftkit.etcd.keys import Stats, encode
 from tests.etcd.conftest import auth_server, ctl
@@ -53,14 +53,14 @@ def test_jobs_are_listed_with_their_state_at_a_cost_independent_of_their_size(ow
         write_job(etcd, "d", **{"stats/t0": stalled})
         etcd.put("/ftkit/b", b"a key of no job")
         etcd.put("/ftkit/e\x1b[2J/epoch", b"not JSON")
-    keys_read, call = [], Channel.call
+    keys_read, call = [], EtcdChannel.call
 
     def counted(*arguments, **keywords):
         answer = call(*arguments, **keywords)
         keys_read.extend(answer.kvs)
         return answer
 
-    monkeypatch.setattr(Channel, "call", counted)
+    monkeypatch.setattr(EtcdChannel, "call", counted)
     assert main(["jobs", "--json", "--etcd", own_etcd.url]) == 0
     assert [
         (j["job"], j["state"], j["replicas"], j["step"]) for j in json.loads(capsys.readouterr().out)

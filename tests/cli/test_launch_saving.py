@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.keeper.status_pipe import Exiting, Saved, Training
+from ftkit.keeper.status_pipe import Exiting, Saved, Trains
 from ftkit.launcher.status import StatusTracker
 from tests.cli.conftest import Start
 
 
 def stopped_after(*reports: Saved) -> StatusTracker:
     status = StatusTracker("job", ["a", "b"], 0.0)
-    for message in (Training("a", 1), *reports, Exiting("a", 30, asked=True), Exiting("b", 30, asked=True)):
+    for message in (Trains("a", 1), *reports, Exiting("a", 30, asked=True), Exiting("b", 30, asked=True)):
         status.receive(message, 0.0)
     return status
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from ftkit.config import STATUS_PIPE
-from ftkit.keeper.status_pipe import StatusWriter, Waiting
+from ftkit.keeper.status_pipe import GroupWaits, StatusWriter
 from ftkit.launcher import leftovers
 from ftkit.launcher.directory import WorkingDirectory
 from ftkit.launcher.status_pipe import StatusReader
@@ -109,7 +109,7 @@ def test_the_status_pipe_survives_a_cleaner_of_temporary_files(tmp_path):
         shutil.rmtree(tmp_path)
         pipe.restore()
         StatusWriter(pipe.path, "a").waiting("why")
-        assert pipe.read() == [Waiting("a", "why")]
+        assert pipe.read() == [GroupWaits("a", "why")]
 
 
 def test_a_trainer_is_an_orphan_only_without_its_launcher_whatever_its_folder_is_called(tmp_path):

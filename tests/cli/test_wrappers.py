@@ -10,10 +10,10 @@ pytestmark = pytest.mark.slow
 ANNOUNCES = """
 import os, signal, subprocess, time
 from ftkit.config import launch_pipe
-from ftkit.keeper.status_pipe import Position, StatusWriter, Trainer
+from ftkit.keeper.status_pipe import Position, StatusWriter, TrainerStarted
 
 launcher = StatusWriter(*launch_pipe())
-launcher.send(Trainer(os.getpid()))
+launcher.send(TrainerStarted(os.getpid()))
 launcher.send(Position(launch_pipe()[1], "start", 0, 3, None))
 launcher.quorum_formed(1, ("a",), "start")
 """

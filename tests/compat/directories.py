@@ -24,7 +24,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
-from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.parts import HostParts
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from tests.compat import loaders, programs
@@ -141,7 +141,7 @@ SNAPSHOTS = {
 
 def parts_in(folder):
     """Return where a program in the working directory `folder` keeps its snapshots."""
-    return Parts(str(folder / "snapshots"), str((folder / "checkpoints").resolve()), "a").root
+    return HostParts(str(folder / "snapshots"), str((folder / "checkpoints").resolve()), "a").root
 
 
 def record_crashes(stored, etcd):
@@ -154,7 +154,7 @@ def record_crashes(stored, etcd):
         shutil.copytree("checkpoints", stored / "checkpoints")
         shutil.copytree(parts_in(Path(scratch)), stored / "parts")
         expected = {
-            "folder": Parts("", "s3://bucket/run", "a").root.name,
+            "folder": HostParts("", "s3://bucket/run", "a").root.name,
             "report": json.loads(subprocess.check_output([*FTKIT, "report", "--json", "checkpoints"])),
             "resumed": run("frozen"),
         }

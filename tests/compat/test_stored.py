@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.parts import HostParts
 from ftkit.cli.main import main
 from ftkit.errors import JobMismatch
 from ftkit.etcd.client import Etcd, EtcdSettings
@@ -91,7 +91,7 @@ def test_a_checkpoint_dir_is_verified_and_exported_as_in_the_release_that_wrote_
 def test_a_snapshot_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, monkeypatch, etcd_url):
     """The stored checkpoint is older, so a resume from it would train on more samples."""
     expected = json.loads((stored / "expected.json").read_text())
-    assert Parts("", "s3://bucket/run", "a").root.name == expected["folder"]
+    assert HostParts("", "s3://bucket/run", "a").root.name == expected["folder"]
     shutil.copytree(stored / "checkpoints", tmp_path / "checkpoints")
     lock = tmp_path / "checkpoints/owner.json"  # It must have expired, whatever this machine's clock says.
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"time": 0.0}))

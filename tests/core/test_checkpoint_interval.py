@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 
 from ftkit.config import Settings
-from ftkit.core.checkpoints import AUTO, FIRST_S, LEAST_S, Schedule
+from ftkit.core.checkpoints import AUTO, FIRST_S, LEAST_S, SaveSchedule
 from ftkit.errors import ConfigError
 
 
@@ -20,7 +20,7 @@ def train(step_s, block_s, write_s, slowdown=0.0, *, pauses=None, meets=None, is
     seconds of an evaluation in that step. The members change in the step `meets` after each checkpoint.
     """
     now = busy_until = cost_s = 0.0
-    schedule, began, step = Schedule(0, AUTO, now), [], 0
+    schedule, began, step = SaveSchedule(0, AUTO, now), [], 0
     while len(began) <= checkpoints:
         if schedule.due:
             cost_s *= len(began) != 5
@@ -83,7 +83,7 @@ def test_the_interval_adapts_although_the_members_change_during_every_checkpoint
 
 
 def test_a_joiner_adopts_the_interval_and_asks_for_no_early_checkpoint():
-    member, joiner = Schedule(0, AUTO, 0.0), Schedule(0, AUTO, 0.0)
+    member, joiner = SaveSchedule(0, AUTO, 0.0), SaveSchedule(0, AUTO, 0.0)
     assert joiner.ballot(1, FIRST_S, busy=False, failed=False)[0]
     for _ in range(2):
         member.begin(0.0)
@@ -95,7 +95,7 @@ def test_a_joiner_adopts_the_interval_and_asks_for_no_early_checkpoint():
 
 @pytest.mark.parametrize(("interval_s", "wanted"), [(0, [0, 0]), (60, [0, 1])])
 def test_a_fixed_interval_measures_nothing(interval_s, wanted):
-    schedule = Schedule(0, interval_s, 0.0)
+    schedule = SaveSchedule(0, interval_s, 0.0)
     schedule.met([0, 0, 1000], 0.0)
     assert schedule.auto is None
     assert [schedule.ballot(1, now, busy=False, failed=False)[0] for now in (59.0, 61.0)] == wanted

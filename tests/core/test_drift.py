@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftkit.core.drift import Held, choose, digest_of
+from ftkit.core.drift import HeldState, choose, digest_of
 from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase, Rank
 
@@ -15,16 +15,16 @@ EVERY = 10
 @pytest.mark.parametrize(
     ("held", "right"),
     [
-        ([Held(5, 90), Held(4, 0), Held(5, 80)], 5),
-        ([Held(0, 0), Held(0, 0), Held(4, 9)], 4),
-        ([Held(5, 90), Held(4, 0)], 4),
-        ([Held(5, 0), Held(4, 0)], 5),
-        ([Held(5, 9), Held(4, 9), Held(4, 8), Held(5, 7)], 5),
+        ([HeldState(5, 90), HeldState(4, 0), HeldState(5, 80)], 5),
+        ([HeldState(0, 0), HeldState(0, 0), HeldState(4, 9)], 4),
+        ([HeldState(5, 90), HeldState(4, 0)], 4),
+        ([HeldState(5, 0), HeldState(4, 0)], 5),
+        ([HeldState(5, 9), HeldState(4, 9), HeldState(4, 8), HeldState(5, 7)], 5),
     ],
     ids=["most", "who is behind has no say", "trained longest", "first in the list", "two against two"],
 )
 def test_the_majority_state_wins_and_the_longest_trained_member_breaks_a_tie(
-    held: list[Held], right: int
+    held: list[HeldState], right: int
 ) -> None:
     """docs/operations.md states this rule."""
     assert choose(held) == right

@@ -7,12 +7,12 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from ftkit.core.goodput import Disruption, Ledger, Totals, describe
+from ftkit.core.goodput import Disruption, TimeAccount, Totals, describe
 
 
 def running(steps=20, *, first=1, stored=None, run="", now=0.0):
     """Return the ledger of a replica that has committed steps of one second."""
-    ledger = Ledger()
+    ledger = TimeAccount()
     ledger.add(first, 1.0)
     ledger.open(stored or Totals(), run, now)
     for step in range(first + 1, first + steps + 1):
@@ -76,7 +76,7 @@ def test_a_short_round_of_local_training_is_compared_by_its_inner_steps():
 
 
 def test_replicas_that_missed_steps_adopt_the_totals_even_if_they_come_first():
-    new, unread, frozen, survivor = running(0, first=50), Ledger(), running(20), running(49)
+    new, unread, frozen, survivor = running(0, first=50), TimeAccount(), running(20), running(49)
     frozen.add(50, 1000.0)
     exchange(new, unread, frozen, survivor)
     assert [seconds(ledger) for ledger in (new, unread, frozen, survivor)] == [{"productive": 49}] * 4

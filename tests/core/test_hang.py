@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from ftkit.core.hang import Activity, HangDetector, Verdict
+from ftkit.core.hang import Activity, HangAction, HangDetector
 
 
 @pytest.mark.parametrize(
@@ -23,4 +23,4 @@ def test_when_a_group_that_hangs_between_steps_is_killed(
         )
         for second in range(1000)
     ]
-    assert next((at for at, one in enumerate(verdicts) if one is Verdict.STAYS_HUNG), None) == killed_at
+    assert next((at for at, one in enumerate(verdicts) if one is HangAction.STAYS_HUNG), None) == killed_at

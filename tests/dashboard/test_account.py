@@ -13,7 +13,7 @@ from ftkit.cli.main import main
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Abort, Departed, Quorum, QuorumMember, Record, Version
 from ftkit.dashboard.account import account
-from ftkit.dashboard.timeline import Timeline
+from ftkit.dashboard.timeline import JobTimeline
 from ftkit.telemetry.event_log import Event
 from tests.dashboard.logs import START, many, own, progress, quorum, store
 
@@ -191,15 +191,15 @@ def test_the_history_has_what_the_keys_have_forgotten_and_nothing_twice() -> Non
         f"{P}epoch": msgspec.json.encode(current),
         f"{P}departed/b": msgspec.json.encode(Departed(replica_id="b", incarnation="1", how="SIGKILL")),
     }
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     moments = timeline.listed(keys, num_history=100)
     assert [m.epoch or m.event for m in moments] == [1, "departed", 2, "vanished", "fault", 3, 900]
     assert [span.epoch for span in timeline.history()] == [1, 2, 3, 900]
-    assert [m.epoch for m in Timeline("j").listed(keys, num_history=2)] == [3, 900]
+    assert [m.epoch for m in JobTimeline("j").listed(keys, num_history=2)] == [3, 900]
 
 
 def test_the_log_adds_to_a_live_exit_only_its_traceback() -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({})
     gone = Departed(replica_id="b", incarnation="1", how="raised KeyError")
     assert timeline.changed(f"{P}departed/b", msgspec.json.encode(gone))
@@ -210,7 +210,7 @@ def test_the_log_adds_to_a_live_exit_only_its_traceback() -> None:
 
 @pytest.mark.parametrize("how", ["left", "SIGKILL"])
 def test_only_the_events_of_a_graceful_exit_are_marked_as_harmless(how: str) -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({f"{P}members/a": msgspec.json.encode(Record(replica_id="a", incarnation="1"))})
     moments = [
         *timeline.changed(

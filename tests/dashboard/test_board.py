@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from ftkit.core.model import Abort, Departed, JobConfig, Quorum, Ticket, Version
 from ftkit.dashboard import board as module
-from ftkit.dashboard.board import Snapshot
+from ftkit.dashboard.board import BoardView
 from ftkit.dashboard.health import NUM_FORMER
 from ftkit.dashboard.text import clip
 from ftkit.etcd.keys import Stats
 from tests.support.board import Key, Scene, entries, past, record, running
 
 
-def states(snapshot: Snapshot) -> dict[str, str]:
+def states(snapshot: BoardView) -> dict[str, str]:
     return {row.replica_id: row.state for row in snapshot.rows}
 
 

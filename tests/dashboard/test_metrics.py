@@ -9,9 +9,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from ftkit.core.model import Policy
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.feed import JobFeed
 from ftkit.dashboard.metrics import NUM_REPLICAS, exposition
-from ftkit.dashboard.server import Server
+from ftkit.dashboard.server import DashboardServer
 from ftkit.dashboard.text import newest_checkpoint
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
 from ftkit.etcd.keys import NewestCheckpoint, encode
@@ -55,7 +55,7 @@ def test_the_metrics_have_the_jobs_values_and_keep_names_as_they_are():
 def test_a_job_whose_newest_checkpoint_is_not_finite_is_not_healthy():
     scene = Scene()
     scene.list(busy_job("t0", "t1") | {"checkpoint": NewestCheckpoint(step=50, time=4990.0, non_finite=True)})
-    snapshot = scene.board.snapshot(1000.0, 5000.0)
+    snapshot = scene.board.view(1000.0, 5000.0)
     found = series(exposition(snapshot, "")[0])
     assert found[("ftkit_checkpoint_non_finite",)] == found[("ftkit_job_health", "non-finite")] == 1
     assert "not finite" in newest_checkpoint(snapshot.checkpoint, 5000.0, local=False)
@@ -76,7 +76,7 @@ def test_a_job_of_1000_members_is_scraped_quickly_and_has_no_more_series_than_a_
     puts = [Put(f"/ftkit/{job}/{key}", encode(value)) for key, value in busy_job(*names).items()]
     for start in range(0, len(puts), 100):
         etcd.txn([], puts[start : start + 100])
-    with Feed(etcd, job, Policy()) as feed, Server("127.0.0.1", 0, feed) as server:
+    with JobFeed(etcd, job, Policy()) as feed, DashboardServer("127.0.0.1", 0, feed) as server:
         began = time.monotonic()
         status, headers, body = ask(server, "/metrics")
         assert time.monotonic() - began < limit(1.0)
@@ -99,8 +99,8 @@ def test_without_its_extra_the_route_says_what_to_install(server, monkeypatch):
 def test_the_health_route_and_the_metrics_report_an_etcd_outage(own_etcd):
     with (
         Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd,
-        Feed(etcd, "j", Policy()) as feed,
-        Server("127.0.0.1", 0, feed) as server,
+        JobFeed(etcd, "j", Policy()) as feed,
+        DashboardServer("127.0.0.1", 0, feed) as server,
     ):
         eventually(
             lambda: ("ftkit_etcd_database_size_bytes",) in series(ask(server, "/metrics")[2]), "the size"

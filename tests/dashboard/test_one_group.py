@@ -12,7 +12,7 @@ from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Departed, Policy
 from ftkit.dashboard.account import account
 from ftkit.dashboard.chart import NUM_HOSTS, chart
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.feed import JobFeed
 from ftkit.dashboard.report_views import as_text
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.folder import EtcdFolder
@@ -120,26 +120,26 @@ def test_the_timeline_has_a_row_per_host_and_hides_healthy_hosts_first():
 
 
 def test_the_dashboard_lists_an_outage_once_although_the_replicas_report_it_one_by_one(etcd_url, job):
-    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, Feed(etcd, job, Policy()) as feed:
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, JobFeed(etcd, job, Policy()) as feed:
         write(EtcdFolder(etcd, JobKeys(job)), [own(2, "etcd", "b1")])
-        wait_until(lambda: feed.snapshot().faults, 30)
+        wait_until(lambda: feed.view().faults, 30)
         write(EtcdFolder(etcd, JobKeys(job)), [own(1, "etcd", "a1")])
-        wait_until(lambda: feed.snapshot().faults[0].others, 30)
-        assert [moment.text for moment in feed.snapshot().moments] == ["a, b: etcd"]
+        wait_until(lambda: feed.view().faults[0].others, 30)
+        assert [moment.text for moment in feed.view().moments] == ["a, b: etcd"]
 
 
 def test_the_report_the_status_and_the_dashboard_list_the_same_faults(etcd_url, job, capsys):
     """The keeper's proof of death names a rank that its launcher has killed, and no view repeats that."""
     keys, killed = JobKeys(job), Failure(Kind.CRASH, "host-a", 0)
-    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, Feed(etcd, job, Policy()) as feed:
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, JobFeed(etcd, job, Policy()) as feed:
         etcd.put(keys.departed_of("a"), encode(Departed(replica_id="a", incarnation="1", failure=killed)))
-        wait_until(lambda: feed.snapshot().moments, 30)
+        wait_until(lambda: feed.view().moments, 30)
         *events, totals = log(event(11, "verdict", "second", Kind.LOST, text="silent"))
         write(EtcdFolder(etcd, keys), events)
-        wait_until(lambda: feed.snapshot().faults, 30)
+        wait_until(lambda: feed.view().faults, 30)
         write(EtcdFolder(etcd, keys), [totals])
-        wait_until(lambda: feed.snapshot().faults[0].cost_s == 34, 30)
-        board = feed.snapshot()
+        wait_until(lambda: feed.view().faults[0].cost_s == 34, 30)
+        board = feed.view()
     assert [m.text for m in board.moments if m.event == "departed"] == ["a on second: lost: silent"]
     for command in ("report", "status"):
         main([command, "--json", "--etcd", etcd_url, "--job", job])

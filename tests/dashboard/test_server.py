@@ -8,20 +8,20 @@ import socket
 
 import pytest
 
-from ftkit.dashboard.server import Server, _Handler
+from ftkit.dashboard.server import DashboardServer, _Handler
 from ftkit.errors import ConfigError
 from tests.support.dashboard_server import ask, server
 
 __all__ = ["server"]
 
 
-def raw(server: Server, request: bytes) -> socket.socket:
+def raw(server: DashboardServer, request: bytes) -> socket.socket:
     connection = socket.create_connection(("127.0.0.1", server.server_port), timeout=20)
     connection.sendall(request)
     return connection
 
 
-def test_the_page_is_self_contained(server: Server) -> None:
+def test_the_page_is_self_contained(server: DashboardServer) -> None:
     status, headers, body = ask(server, "/")
     assert (status, headers["Content-Type"]) == (200, "text/html; charset=utf-8")
     parts = re.findall(r"""(?:src|href)="(?!data:,)([^"]*)""", body.decode())
@@ -34,7 +34,7 @@ def test_the_page_is_self_contained(server: Server) -> None:
     assert links == {"http://www.w3.org/2000/svg"}, "the name of the SVG elements, not an address"
 
 
-def test_only_the_pages_own_script_may_run(server: Server) -> None:
+def test_only_the_pages_own_script_may_run(server: DashboardServer) -> None:
     """Even if a name were interpreted as markup, no script in it could run."""
     _, headers, _ = ask(server, "/")
     policy = headers["Content-Security-Policy"]
@@ -43,7 +43,7 @@ def test_only_the_pages_own_script_may_run(server: Server) -> None:
     assert headers["X-Content-Type-Options"] == "nosniff"
 
 
-def test_the_script_writes_text_and_never_markup(server: Server) -> None:
+def test_the_script_writes_text_and_never_markup(server: DashboardServer) -> None:
     _, _, script = ask(server, "/page.js")
     for way in (
         "innerHTML",
@@ -57,7 +57,7 @@ def test_the_script_writes_text_and_never_markup(server: Server) -> None:
         assert way not in script.decode()
 
 
-def test_the_state_can_be_read_by_programs(server: Server) -> None:
+def test_the_state_can_be_read_by_programs(server: DashboardServer) -> None:
     status, headers, body = ask(server, "/state.json")
     assert (status, headers["Content-Type"], headers["Cache-Control"]) == (
         200,
@@ -69,7 +69,7 @@ def test_the_state_can_be_read_by_programs(server: Server) -> None:
     assert b"s3cret" not in body
 
 
-def test_a_foreign_name_or_site_gets_nothing(server: Server) -> None:
+def test_a_foreign_name_or_site_gets_nothing(server: DashboardServer) -> None:
     for path in ("/", "/state.json", "/other"):
         assert ask(server, path, Host="evil.example.net")[0] == 403
     assert ask(server, "/state.json", Host="board.example.org:80")[0] == 200
@@ -77,7 +77,7 @@ def test_a_foreign_name_or_site_gets_nothing(server: Server) -> None:
     assert "Access-Control-Allow-Origin" not in ask(server, "/state.json", Origin="http://localhost:1")[1]
 
 
-def test_the_server_is_read_only(server: Server) -> None:
+def test_the_server_is_read_only(server: DashboardServer) -> None:
     for method in ("POST", "PUT", "DELETE", "OPTIONS"):
         assert ask(server, "/", method)[0] == 501
     assert ask(server, "/../../etc/passwd")[0] == 404
@@ -95,7 +95,7 @@ def test_the_server_is_read_only(server: Server) -> None:
     ],
 )
 def test_a_malformed_request_gets_an_error_and_the_server_keeps_running(
-    server: Server, request_: bytes, status: bytes
+    server: DashboardServer, request_: bytes, status: bytes
 ) -> None:
     with raw(server, request_) as connection:
         answer = connection.makefile("rb").read()
@@ -105,12 +105,12 @@ def test_a_malformed_request_gets_an_error_and_the_server_keeps_running(
     assert ask(server, "/state.json")[0] == 200
 
 
-def test_an_idle_client_is_disconnected(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_client_is_disconnected(server: DashboardServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_Handler, "timeout", 0.2)
     with raw(server, b"GET / HTTP/1.1\r\nHost: localhost\r\nX: ") as connection:
         assert connection.recv(100) == b""
 
 
-def test_a_port_in_use_gives_an_error_that_names_the_flag(server: Server) -> None:
+def test_a_port_in_use_gives_an_error_that_names_the_flag(server: DashboardServer) -> None:
     with pytest.raises(ConfigError, match="--listen"):
-        Server("127.0.0.1", server.server_port, server.feed)
+        DashboardServer("127.0.0.1", server.server_port, server.feed)

@@ -21,7 +21,7 @@ from ftkit.core.model import (
     Version,
 )
 from ftkit.core.snapshots import NewestSnapshot
-from ftkit.dashboard.job import Job, parse
+from ftkit.dashboard.job import JobView, parse
 from ftkit.dashboard.status import Dater, Report, report
 from ftkit.dashboard.text import duration, render, size, table
 from ftkit.etcd.keys import NewestCheckpoint, Stats
@@ -41,14 +41,14 @@ def figures(published: Mapping[str, dict[str, object]]) -> dict[str, Stats]:
     return {name: Stats(replica_id=name, **{**usual, **of_one}) for name, of_one in published.items()}  # type: ignore[arg-type]
 
 
-def job(members: list[Record], quorum: Quorum | None = None, **more: object) -> Job:
+def job(members: list[Record], quorum: Quorum | None = None, **more: object) -> JobView:
     more["stats"] = figures(more.get("stats", {}))  # type: ignore[arg-type]
-    found = Job("j", config=JobConfig(min_replicas=2), quorum=quorum, **more)  # type: ignore[arg-type]
+    found = JobView("j", config=JobConfig(min_replicas=2), quorum=quorum, **more)  # type: ignore[arg-type]
     found.members = {m.replica_id: m for m in members}
     return found
 
 
-def describe(found: Job, now: float = 1000.0, dater: Dater | None = None) -> Report:
+def describe(found: JobView, now: float = 1000.0, dater: Dater | None = None) -> Report:
     return report(found, Policy(), now=now, wall=5000.0, dater=dater)
 
 
@@ -260,7 +260,7 @@ def test_the_status_shows_each_address_without_its_token_and_a_missing_connectio
 
 
 def test_the_text_of_an_empty_job_says_so() -> None:
-    assert render(describe(Job("j"))) == "job j: empty\n  no replica group has joined job j yet"
+    assert render(describe(JobView("j"))) == "job j: empty\n  no replica group has joined job j yet"
 
 
 def test_durations_and_sizes_are_human_readable() -> None:

@@ -65,7 +65,7 @@ def test_the_view_fits_into_the_terminal(height: int) -> None:
 def test_a_quorum_with_an_out_of_range_timestamp_is_rendered() -> None:
     board = Board("j", Policy())
     board.listed([Key("/ftkit/j/epoch", b'{"id": 1, "seats": [], "time": 1e300}')], (), 1.0)
-    Console(file=io.StringIO(), width=80).print(screen(board.snapshot(1.0, 1.0), 1.0, 30))
+    Console(file=io.StringIO(), width=80).print(screen(board.view(1.0, 1.0), 1.0, 30))
 
 
 def test_sparklines_scale_to_the_largest_value() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ftkit.core.model import Abort, Control, Departed, Quorum, QuorumMember, Record, Ticket, Version
-from ftkit.dashboard.timeline import Timeline
+from ftkit.dashboard.timeline import JobTimeline
 
 P = "/ftkit/j/"
 
@@ -22,7 +22,7 @@ def record(name: str, incarnation: str = "i") -> bytes:
 def test_the_timeline_starts_with_recent_quorums_and_live_groups() -> None:
     keys = {f"{P}timeline/{n:010d}": quorum(n) for n in range(1, 8)}
     keys |= {f"{P}epoch": quorum(7), f"{P}members/t0": record("t0"), f"{P}stats/t0": b"{}"}
-    moments = Timeline("j").listed(keys, num_history=3)
+    moments = JobTimeline("j").listed(keys, num_history=3)
     assert [(m.event, m.epoch) for m in moments] == [("epoch", 5), ("epoch", 6), ("epoch", 7), ("joined", 0)]
     assert moments[0].time == 1005.0
     assert [m.earlier for m in moments] == [True, True, True, False]
@@ -30,20 +30,20 @@ def test_the_timeline_starts_with_recent_quorums_and_live_groups() -> None:
 
 
 def test_a_quorum_and_its_copy_are_one_event() -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({})
     assert len(timeline.changed(f"{P}epoch", quorum(3, "t0", "t1"))) == 1
     assert timeline.changed(f"{P}timeline/0000000003", quorum(3, "t0", "t1")) == []
 
 
 def test_an_etcd_that_was_wiped_may_count_from_one_again() -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({f"{P}epoch": quorum(9)})
     assert [m.epoch for m in timeline.listed({f"{P}epoch": quorum(1)})] == [1]
 
 
 def test_each_change_has_a_readable_description() -> None:
-    timeline = Timeline("j", tickets=True)
+    timeline = JobTimeline("j", tickets=True)
     timeline.listed({})
     gone = Departed(replica_id="t0", incarnation="i", how="SIGKILL", host="h", version=Version(3, 4))
     changes = [
@@ -72,7 +72,7 @@ def test_each_change_has_a_readable_description() -> None:
 
 
 def test_a_rewritten_member_key_is_an_event_only_for_a_new_incarnation() -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({f"{P}members/t0": record("t0")})
     assert timeline.changed(f"{P}members/t0", record("t0")) == []
     [again] = timeline.changed(f"{P}members/t0", record("t0", "new"))
@@ -80,14 +80,14 @@ def test_a_rewritten_member_key_is_an_event_only_for_a_new_incarnation() -> None
 
 
 def test_changes_during_a_watch_gap_are_reported() -> None:
-    timeline = Timeline("j")
+    timeline = JobTimeline("j")
     timeline.listed({f"{P}members/t0": record("t0"), f"{P}members/t1": record("t1")})
     moments = timeline.listed({f"{P}members/t1": record("t1"), f"{P}members/t2": record("t2")})
     assert [(m.event, m.replica_id) for m in moments] == [("vanished", "t0"), ("joined", "t2")]
 
 
 def test_unreadable_values_do_not_stop_the_timeline() -> None:
-    timeline = Timeline("j", tickets=True)
+    timeline = JobTimeline("j", tickets=True)
     timeline.listed({})
     others = ("epoch", "departed/t0", "abort", "control/drain/t0", "tickets/t0", "what/else")
     assert [moment for section in others for moment in timeline.changed(P + section, b"\xff{")] == []

@@ -105,7 +105,7 @@ def look(keys, *, etcd_error="", space=None):
     scene.list({name: value for name, value in keys.items() if value is not None})
     job = parse("j", scene.board.timeline.known)
     status = report(job, Policy(), now=1000.0, wall=5000.0, space=space)
-    return scene.board.snapshot(1000.0, 5000.0, etcd_error, space), status
+    return scene.board.view(1000.0, 5000.0, etcd_error, space), status
 
 
 def test_the_unbroken_jobs_get_the_good_verdicts():

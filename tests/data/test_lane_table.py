@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.data.lanes.table import LaneReport, LaneTable, Offer, Point
+from ftkit.data.lanes.table import LaneOffer, LaneReport, LaneTable, Point
 
 
 def owners_of(replicas, ranks=1):
@@ -25,7 +25,7 @@ def draw(table, owners, lengths, width=1, late=(), planned=0):
                 continue
             cursor = cursors[key := table.due([*cursors])]
             length, places[key] = lengths[cursor.number % len(lengths)], (cursor.number, cursor.position)
-            offer = Offer(key, table.following(cursor) >= length)
+            offer = LaneOffer(key, table.following(cursor) >= length)
             reports.append(LaneReport(slot, width=width, offer=offer, is_void=cursor.position >= length))
         late = ()
         reports = [msgspec.structs.replace(report, num_planned=planned) for report in reports]
@@ -116,19 +116,19 @@ def test_the_table_of_a_thousand_ranks_stays_small_while_replicas_are_replaced()
         table.assign(owners_of(range(first, first + 125), 8))
         assert len(table.cursors) == 3000
     assert len(msgspec.json.encode(table)) < 200_000
-    offer = Offer(10**6, False, mark=(10**9, 2**32 - 1))
+    offer = LaneOffer(10**6, False, mark=(10**9, 2**32 - 1))
     assert len(msgspec.msgpack.encode(LaneReport(999, 2**32 - 1, 8, offer=offer))) < 35
 
 
 def test_only_a_running_job_goes_on_without_a_rank_that_seeks():
-    table, offer = LaneTable(2, 1, 1), Offer(1, False, Point())
+    table, offer = LaneTable(2, 1, 1), LaneOffer(1, False, Point())
     assert table.accept([LaneReport(0, offer=offer), LaneReport(1, seeks=True)]) == [offer]
     assert table.accept([LaneReport(0, offer=offer, is_running=False), LaneReport(1, seeks=True)]) is None
 
 
 def test_tensor_parallel_ranks_report_again_until_they_offer_the_same_batch():
-    table, first = LaneTable(2, 1, 1), LaneReport(0, offer=Offer(1, False))
-    assert table.accept([first, LaneReport(0, offer=Offer(2, False))]) is None
+    table, first = LaneTable(2, 1, 1), LaneReport(0, offer=LaneOffer(1, False))
+    assert table.accept([first, LaneReport(0, offer=LaneOffer(2, False))]) is None
     assert table.accept([first, LaneReport(0, seeks=True)]) is None
     assert table.accept([first, first]) == [first.offer]
 

@@ -9,10 +9,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
 
 from ftkit.data.checks import probe, undo
-from ftkit.data.checks.verdict import Kind, Reading, judge, judge_once
+from ftkit.data.checks.verdict import DataKind, Reading, judge, judge_once
 
 SIZE = 64
-COMMON, SHARES, UNKNOWN = Kind
+COMMON, SHARES, UNKNOWN = DataKind
 
 
 class Computed:

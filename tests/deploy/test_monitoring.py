@@ -16,8 +16,8 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.core.model import Departed, Policy, Quorum
-from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.server import Server
+from ftkit.dashboard.feed import JobFeed
+from ftkit.dashboard.server import DashboardServer
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
@@ -141,7 +141,7 @@ def test_the_page_shows_names_as_text_and_is_not_green_when_stalled_or_out_of_da
     from playwright.sync_api import expect
 
     name, message = "<img%20src=x>&amp;", "<script>document.title='x'</script><b>bold</b>"
-    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, Feed(etcd, job, Policy()) as feed:
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, JobFeed(etcd, job, Policy()) as feed:
 
         def put(key, value):
             etcd.put(f"/ftkit/{job}/{key}", encode(value))
@@ -158,7 +158,7 @@ def test_the_page_shows_names_as_text_and_is_not_green_when_stalled_or_out_of_da
         put("departed/t2", Departed(replica_id="t2", incarnation="i", how=message, host=message))
         report(steps_per_s=2.5, section=message)
         put("stats/t1", Stats(replica_id="t1", incarnation="i", time=time.time(), epoch=7, steps_per_s=9.75))
-        with Server("127.0.0.1", 0, feed) as server:
+        with DashboardServer("127.0.0.1", 0, feed) as server:
             page.goto(f"http://127.0.0.1:{server.server_port}/")
             expect(page.locator("#speed b")).to_have_text("2.50")
             expect(page.locator("td.name").first).to_have_text(name)

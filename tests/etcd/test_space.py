@@ -9,7 +9,7 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.core.model import Policy
-from ftkit.dashboard.feed import Feed
+from ftkit.dashboard.feed import JobFeed
 from ftkit.etcd.channel import rpc
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
@@ -63,7 +63,7 @@ def test_the_keeper_warns_and_names_the_remedy(filling, job, capfd):
 def test_an_alarm_is_reported_although_the_database_is_almost_empty(own_etcd, alarm, capsys, monkeypatch):
     """An alarm stays on after a compaction. The job keeps training, until a failure needs a write."""
     monkeypatch.setattr("ftkit.dashboard.feed.WATCH_S", 0.1)
-    with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd, Feed(etcd, "j", Policy()) as feed:
+    with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd, JobFeed(etcd, "j", Policy()) as feed:
 
         def switch(action):
             member = etcd.status()[0].member_id
@@ -72,16 +72,16 @@ def test_an_alarm_is_reported_although_the_database_is_almost_empty(own_etcd, al
 
         def wait_for(health):
             try:
-                wait_until(lambda: feed.snapshot().health == health)
+                wait_until(lambda: feed.view().health == health)
             except AssertionError:
-                pytest.fail(f"the job did not become {health}: {feed.snapshot()}")
+                pytest.fail(f"the job did not become {health}: {feed.view()}")
 
         for key, value in running("t0").items():
             etcd.put(f"/ftkit/j/{key}", encode(value))
         wait_for("healthy")
         switch(rpc.AlarmRequest.ACTIVATE)
         wait_for("at-risk")
-        assert "alarm disarm" in feed.snapshot().warnings[0]
+        assert "alarm disarm" in feed.view().warnings[0]
         flags = ("--etcd", own_etcd.url, "--job", "j")
         assert main(["doctor", "--no-torch", *flags]) == 1
         assert "alarm disarm" in capsys.readouterr().out

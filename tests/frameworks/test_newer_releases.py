@@ -19,6 +19,7 @@ from tests.support.private_uses import FTKIT, INHERITED, USED, private_uses
 UNCHECKED = {
     "They are Python's.": "_exit _getframe _popen _py_warnings _start_method _target",
     "They only identify optional features of torch.": "_in_backward_optimizers _init_optim_state",
+    "Without it, gRPC only polls more often.": "_common",
     "Only NCCL needs them, so they must not refuse a job with gloo.": (
         "_comm_ptr _end_coalescing _is_initialized _start_coalescing"
     ),

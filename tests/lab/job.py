@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 
 from ftkit.lab.history import History
-from ftkit.lab.journal import Reader
+from ftkit.lab.journal import JournalReader
 
 Row = dict[str, object]
 Files = dict[str, list[Row]]
@@ -86,7 +86,7 @@ def written(files: Files) -> dict[str, bytes]:
 
 def history_of(files: Files) -> History:
     texts = sorted(written(files).items())
-    return History(x for name, text in texts for x in Reader(name).read(text.splitlines(), ended=True))
+    return History(x for name, text in texts for x in JournalReader(name).read(text.splitlines(), ended=True))
 
 
 def find(files: Files, wanted: Callable[[Row], bool]) -> Row:

@@ -22,8 +22,8 @@ from ftkit.cli.main import main
 from ftkit.errors import FtkitError
 from ftkit.lab.bench import goodput
 from ftkit.lab.bench.comparison import group_systems, one_group
-from ftkit.lab.bench.comparison.accounting import Commit, Timeline, back_after_s, read_commits, useful
-from ftkit.lab.bench.comparison.job import Run
+from ftkit.lab.bench.comparison.accounting import Commit, KeptSteps, back_after_s, read_commits, useful
+from ftkit.lab.bench.comparison.job import KillRun
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
 from ftkit.lab.bench.workloads.padded import end_of_backward
@@ -47,7 +47,7 @@ def evaluate(after_the_kill: list[Commit]):
     """Evaluate a run whose replica 2 is killed at 15 s, after step 150."""
     commits = train(0.0, 1, 150, 3) + after_the_kill
     return goodput.evaluate(
-        Run(commits=commits, undisturbed_since=1.0, killed_at=[15.01], until=25.0), ONE_KILL
+        KillRun(commits=commits, undisturbed_since=1.0, killed_at=[15.01], until=25.0), ONE_KILL
     )
 
 
@@ -82,7 +82,7 @@ def test_steps_that_were_rolled_back_do_not_count():
 def test_a_rollback_counts_for_the_kill_that_caused_it():
     """The second kill discards 10 steps, which are older than the kill but not a loss of the first one."""
     commits = train(0.0, 1, 50, 3) + train(7.0, 51, 30, 3, pid=20) + train(13.0, 71, 30, 3, pid=30)
-    run = Run(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
+    run = KillRun(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
     two_kills = Schedule(groups=3, every_s=60.0, return_after_s=0.0, kills=(Kill(victim=0), Kill(victim=1)))
     row, kills, lost_s = goodput.evaluate(run, two_kills)
     assert [kill["lost_s"] for kill in kills] == [2.0, 4.0]
@@ -93,7 +93,7 @@ def test_a_rollback_counts_for_the_kill_that_caused_it():
 def test_kills_that_roll_back_to_the_same_checkpoint_share_their_loss():
     """Both restarts begin with step 51, so the job has lost the 8 s between the first kill and the last."""
     commits = train(0.0, 1, 50, 3) + train(7.0, 51, 30, 3, pid=20) + train(13.0, 51, 30, 3, pid=30)
-    run = Run(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
+    run = KillRun(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
     two_kills = Schedule(groups=3, every_s=60.0, return_after_s=0.0, kills=(Kill(victim=0), Kill(victim=1)))
     _, kills, _ = goodput.evaluate(run, two_kills)
     assert [kill["lost_s"] for kill in kills] == [4.0, 4.0]
@@ -106,7 +106,7 @@ def test_steps_that_were_discarded_and_not_yet_repeated_do_not_count():
 
 def test_one_delay_without_a_fault_does_not_lower_the_undisturbed_rate():
     """A lower undisturbed rate would raise the system's share."""
-    timeline = Timeline(useful(train(0.0, 1, 50, 3) + train(5.4, 51, 70, 3)), 3)
+    timeline = KeptSteps(useful(train(0.0, 1, 50, 3) + train(5.4, 51, 70, 3)), 3)
     assert timeline.rate(1.0, 11.0) == pytest.approx(28.8)
     assert timeline.usual_rate(1.0, 11.0) == pytest.approx(30.0)
 

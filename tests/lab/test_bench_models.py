@@ -16,10 +16,10 @@ import pytest
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench import models
 from ftkit.lab.bench.comparison.accounting import Commit
-from ftkit.lab.bench.comparison.job import Run
+from ftkit.lab.bench.comparison.job import KillRun
 
 
-def run_of(*trials: tuple[float, float, float]) -> Run:
+def run_of(*trials: tuple[float, float, float]) -> KillRun:
     """Make up a run from the seconds of each trial's usual step, its kill and its join."""
     commits = [Commit(monotonic=0.0, step=0, batches=2)]
     killed_at, built_at = [], 0.0
@@ -36,7 +36,7 @@ def run_of(*trials: tuple[float, float, float]) -> Run:
         killed_at.append(train(2, usual_s, usual_s, usual_s) + 0.1)
         built_at = train(1, kill_s, *[usual_s / 2] * 20)
         train(2, join_s, usual_s)
-    return Run(commits=commits, undisturbed_since=0.0, killed_at=killed_at, until=commits[-1].monotonic)
+    return KillRun(commits=commits, undisturbed_since=0.0, killed_at=killed_at, until=commits[-1].monotonic)
 
 
 @pytest.mark.parametrize(("kill_s", "join_s"), [(3.0, 8.0), (8.0, 3.0)])

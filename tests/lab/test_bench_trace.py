@@ -19,7 +19,7 @@ import torch
 from ftkit.errors import ConfigError
 from ftkit.lab.bench.comparison import losses, ranking, slow_link, trace, trace_systems
 from ftkit.lab.bench.comparison.accounting import Commit
-from ftkit.lab.bench.comparison.losses import Life, Recording, Span
+from ftkit.lab.bench.comparison.losses import NodeLife, Recording, Span
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.trace import Node, Period
 from ftkit.lab.bench.workloads.counted import marks, used_slots
@@ -123,7 +123,7 @@ def evaluate(commits, last, spans=(), end=None):
     """Evaluate a change at 10 s. Three nodes always exist, and the fourth has the life `last`."""
     recording = Recording(
         edges=[0, 10, end or commits[-1].monotonic],
-        lives={**{node: Life(began_at=-9) for node in range(3)}, 3: last},
+        lives={**{node: NodeLife(began_at=-9) for node in range(3)}, 3: last},
         commits=commits,
         spans=[Span(kind=kind, node=n, began_at=a, ended_at=b) for kind, nodes, a, b in spans for n in nodes],
         notice_s=17,
@@ -140,13 +140,13 @@ def causes(*arguments, **options):
 
 def test_a_step_that_is_shorter_with_fewer_nodes_is_no_gain():
     commits = steps(-2, 0, 6, 4, step_s=2.0) + steps(11, 6, 9, 3)
-    assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 1}
+    assert causes(commits, NodeLife(began_at=-9, ended_at=10)) == {"regrouping": 3 * 1}
 
 
 @pytest.mark.parametrize(("step_s", "overhead_s"), [(1.0, 0), (1.25, 800)])
 def test_the_total_shows_slow_usual_steps_that_the_loss_excludes(step_s, overhead_s):
     """A system could otherwise move its cost into every step. The skipped quiet time counts too."""
-    row, _ = evaluate(steps(-1 - step_s, 0, 21, 4, step_s), Life(began_at=-9))
+    row, _ = evaluate(steps(-1 - step_s, 0, 21, 4, step_s), NodeLife(began_at=-9))
     assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (0, overhead_s, overhead_s)
 
 
@@ -156,7 +156,7 @@ def test_the_total_counts_steps_that_are_a_little_longer_and_says_how_exact_it_i
     def row_of(number):
         ends = accumulate([1.0, 1.0, 1.3] * number, initial=0.0)
         commits = [steps(at - 1, step, 1, 4)[0] for step, at in enumerate(ends)]
-        return evaluate(commits, Life(began_at=-9))[0]
+        return evaluate(commits, NodeLife(began_at=-9))[0]
 
     few, many = row_of(6), row_of(96)
     assert many["overhead_s"] == pytest.approx(4000 * (1 - 1 / 1.1), rel=0.02)
@@ -164,7 +164,7 @@ def test_the_total_counts_steps_that_are_a_little_longer_and_says_how_exact_it_i
 
 
 def test_lost_time_is_not_counted_again_as_overhead():
-    row, _ = evaluate([*steps(-8, 0, 9, 4, 2.0), *steps(110, 9, 9, 4, 2.0)], Life(began_at=-9))
+    row, _ = evaluate([*steps(-8, 0, 9, 4, 2.0), *steps(110, 9, 9, 4, 2.0)], NodeLife(began_at=-9))
     assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (400, 1800, 2200)
 
 
@@ -187,7 +187,7 @@ def test_a_slow_link_limits_the_real_bytes_of_all_sources_together(monkeypatch):
 
 def test_a_slow_second_step_is_part_of_the_loss_and_not_the_usual_step():
     commits = steps(-1, 0, 11, 4) + steps(10, 11, 1, 3) + steps(11.25, 12, 2, 3)
-    assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 0.25}
+    assert causes(commits, NodeLife(began_at=-9, ended_at=10)) == {"regrouping": 3 * 0.25}
 
 
 @pytest.mark.parametrize("num_slots", [2, 32, 33, 100])
@@ -207,25 +207,25 @@ def test_a_death_costs_the_wait_for_the_last_survivor_and_the_repeated_step():
     """The survivors still compute for half a second after the death, which is no wait."""
     spans = [("computing", range(3), 10, 11), ("computing", range(3), 15, 16)]
     spans += [("failure", [0], 11, 11), ("failure", [1, 2], 14, 14), ("failure", [0], 14.5, 14.5)]
-    found = causes(steps(-1, 0, 11, 4) + steps(15, 11, 5, 3), Life(began_at=-9, ended_at=10.5), spans)
+    found = causes(steps(-1, 0, 11, 4) + steps(15, 11, 5, 3), NodeLife(began_at=-9, ended_at=10.5), spans)
     assert found == {"detection": 3 * 3, "regrouping": 3 * 1, "repeated_work": 3 * 1 + 0.5}
 
 
 def test_a_join_costs_the_joiners_time_and_everyones_wait_for_the_transfer():
     spans = [("setup", [3], 10, 10.5), ("transfer", [3], 13, 15), ("computing", range(4), 15.25, 16.25)]
-    found = causes(steps(-1, 0, 14, 3) + steps(15.25, 14, 5, 4), Life(began_at=10), spans)
+    found = causes(steps(-1, 0, 14, 3) + steps(15.25, 14, 5, 4), NodeLife(began_at=10), spans)
     assert found == {"setup": 0.5, "joiners_wait": 2.5, "transfer": 4 * 2, "regrouping": 4 * 0.25}
 
 
 def test_a_transfer_during_the_members_computation_costs_only_the_joiner():
     spans = [("transfer", [3], 10, 11), ("computing", range(3), 10, 11)]
-    assert causes(steps(-1, 0, 12, 3) + steps(11, 12, 5, 4), Life(began_at=10), spans) == {"transfer": 1}
+    assert causes(steps(-1, 0, 12, 3) + steps(11, 12, 5, 4), NodeLife(began_at=10), spans) == {"transfer": 1}
 
 
 def test_a_rollback_counts_for_the_nodes_that_have_trained_its_steps():
     commits = steps(-1, 0, 11, 4) + steps(13, 9, 7, 3)
     spans = [("computing", range(4), at, at + 1) for at in (8, 9, 13)]
-    gone = Life(began_at=-9, ended_at=10)
+    gone = NodeLife(began_at=-9, ended_at=10)
     assert causes(commits, gone, spans) == {"repeated_work": 4 * 2, "regrouping": 3 * 3}
     lost_s = losses.curve(evaluate(commits, gone)[1], 9)
     chart = trace_as_svg([Curve(system="ftkit", label="ftkit", lost_s=lost_s)], PERIODS * 2)
@@ -238,14 +238,14 @@ def test_a_rollback_counts_for_the_nodes_that_have_trained_its_steps():
     ids=["a rollback to the start", "a stall without a fault", "a job that never recovers"],
 )
 def test_no_standstill_passes_as_quiet_time(later, lost_s):
-    row, _ = evaluate(steps(-1, 0, 11, 4) + later, Life(began_at=-9), end=20)
+    row, _ = evaluate(steps(-1, 0, 11, 4) + later, NodeLife(began_at=-9), end=20)
     assert (row["step_ms"], row["lost_s"]) == (1000, lost_s)
 
 
 @pytest.mark.parametrize(("leaves_at", "lost_s"), [(19, 17 - 9), (11, 120 - 1)])
 def test_a_node_is_available_until_its_notice_ends(leaves_at, lost_s):
     commits = steps(-1, 0, leaves_at + 1, 4) + steps(leaves_at, leaves_at + 1, 5, 3)
-    life = Life(began_at=-9, noticed_at=10, ended_at=leaves_at + 0.5, notice_s=120)
+    life = NodeLife(began_at=-9, noticed_at=10, ended_at=leaves_at + 0.5, notice_s=120)
     assert causes(commits, life) == {"notices": lost_s}
 
 
@@ -285,7 +285,7 @@ def test_a_skipped_sample_and_a_repeated_one_do_not_cancel_out():
 
 
 def test_a_replay_without_logged_samples_does_not_pass_as_correct():
-    row, _ = evaluate(steps(-1, 0, 21, 4), Life(began_at=-9))
+    row, _ = evaluate(steps(-1, 0, 21, 4), NodeLife(began_at=-9))
     assert (row["samples"], row["samples_lost_or_repeated"]) == (0, "could not count")
 
 

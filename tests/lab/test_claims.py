@@ -4,7 +4,7 @@ import pytest
 
 from ftkit.data.stream import Stream
 from ftkit.lab.demo.recovery import Incident, measure
-from ftkit.lab.demo.report import Claim, proven, recovered
+from ftkit.lab.demo.report import DemoClaim, proven, recovered
 from ftkit.lab.history import History
 from ftkit.lab.oracle.protocol import one_state_per_version, steps_rise_by_one
 from ftkit.lab.oracle.samples import samples_once
@@ -13,7 +13,7 @@ from tests.lab.lines import digest, draw, end, start, step, together
 AB = ("a", "b")
 
 
-def same_bits(history: History) -> Claim:
+def same_bits(history: History) -> DemoClaim:
     return proven("same bits", one_state_per_version(history, tellers=2))
 
 

@@ -3,13 +3,13 @@
 import math
 from pathlib import Path
 
-from ftkit.lab.journal import TORN, UNREADABLE, Line, Reader, Tail
+from ftkit.lab.journal import TORN, UNREADABLE, JournalReader, Line, Tail
 
 HASH = b'{"type": "hash", "monotonic": 1.5, "replica": "a", "pid": 7, "version": "1-10", "sha256": "ab"}'
 
 
 def parse(*texts: bytes) -> list[Line]:
-    return Reader("f").read(texts, ended=True)
+    return JournalReader("f").read(texts, ended=True)
 
 
 def test_unknown_fields_of_a_line_are_ignored() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.lab.collected import read
-from ftkit.lab.journal import TORN, UNREADABLE, Reader
+from ftkit.lab.journal import TORN, UNREADABLE, JournalReader
 from ftkit.lab.oracle.judge import Judgement, as_text, judge
 from tests.lab.job import Files, Row, attempt, end, find, healthy, history_of, row, written
 
@@ -330,7 +330,7 @@ def test_a_line_truncated_by_a_crash_is_allowed_but_other_corruption_is_not() ->
     step = json.dumps(row("step", 0.0, "a", 1)).encode()
 
     def cuts(*texts: bytes) -> list[str]:
-        return [x.type for x in Reader("f").read(texts, ended=True) if x.type in (TORN, UNREADABLE)]
+        return [x.type for x in JournalReader("f").read(texts, ended=True) if x.type in (TORN, UNREADABLE)]
 
     assert cuts(good, b'{"type": "st', b"", good) == [TORN]
     assert cuts(good, b'{"type": "st') == [TORN]

@@ -9,7 +9,7 @@ import pytest
 from ftkit.lab.demo.recovery import incidents, measure
 from ftkit.lab.demo.report import mark
 from ftkit.lab.history import History
-from ftkit.lab.picture import DARK, LIGHT, Mark, as_svg, paces, presence
+from ftkit.lab.picture import DARK, LIGHT, FaultMark, as_svg, paces, presence
 from tests.lab.job import healthy, history_of
 
 
@@ -44,7 +44,7 @@ def test_the_picture_names_the_fault_and_all_replicas(colours) -> None:
 
 
 def test_with_many_faults_labels_appear_only_on_hover() -> None:
-    marks = [Mark(1.0 + i / 2, "", f"kill <{i}>") for i in range(5)]
+    marks = [FaultMark(1.0 + i / 2, "", f"kill <{i}>") for i in range(5)]
     picture = as_svg(history_of(healthy()), marks, LIGHT)
     assert [text for text in texts(picture, "title") if "kill" in text] == [m.text for m in marks]
     assert not any("kill" in text for text in texts(picture))

@@ -9,7 +9,7 @@ from ftkit.config import Settings
 from ftkit.config.settings import FORCED
 from ftkit.lab.port import advice
 from ftkit.lab.port.compare import choose_early_fault, choose_fault, judge
-from ftkit.lab.port.findings import Verdict
+from ftkit.lab.port.findings import Gravity
 from ftkit.lab.port.records import (
     COMPLETE,
     GRADIENTS,
@@ -19,24 +19,26 @@ from ftkit.lab.port.records import (
     UNREGISTERED,
     WEIGHTS,
     Fingerprint,
-    Kind,
-    Plan,
-    Run,
+    PortRun,
+    RunKind,
+    RunPlan,
     Update,
 )
 
 FAULT = 9
 
 
-def make(kind=Kind.UNDISTURBED, length=20, each=None, **fields):
+def make(kind=RunKind.UNDISTURBED, length=20, each=None, **fields):
     """Return a run of two processes. Each field is a function of the step, and `each` of the process too."""
-    fault = {} if kind in (Kind.UNDISTURBED, Kind.REFERENCE, Kind.REPEATED) else {"fault_step": FAULT}
-    plan = Plan(kind=kind, limit=100, updates_before={FAULT: FAULT}, **fault)
-    run = Run(plan=plan, has_ended=True, signals={COMPLETE, LEFT, "killed"})
+    fault = (
+        {} if kind in (RunKind.UNDISTURBED, RunKind.REFERENCE, RunKind.REPEATED) else {"fault_step": FAULT}
+    )
+    plan = RunPlan(kind=kind, limit=100, updates_before={FAULT: FAULT}, **fault)
+    run = PortRun(plan=plan, has_ended=True, signals={COMPLETE, LEFT, "killed"})
     for step in range(length):
         for process in range(2):
             values = {"batch": [2 * step + process], "world_size": 2, "is_counted": True}
-            values["is_restart"] = kind is Kind.KILL and process == 1 and step >= FAULT
+            values["is_restart"] = kind is RunKind.KILL and process == 1 and step >= FAULT
             values |= {name: of(step) for name, of in fields.items()} | (each(step, process) if each else {})
             run.updates[step, process] = Update(index=step, step=step, process=process, **values)
     return run
@@ -61,16 +63,16 @@ def noisy(kind, noise, seed=0, gradient=lambda s: 0, ema=lambda s: 0):
 
 def verdict(base, run, repeated=None):
     findings = judge(base, run, repeated)
-    return min(findings[0].verdict, Verdict.NOT_COMPARED).name.replace("NOT_COMPARED", "OK")
+    return min(findings[0].verdict, Gravity.NOT_COMPARED).name.replace("NOT_COMPARED", "OK")
 
 
 def through_noise(kind, noise, seed=0, **errors):
-    base, repeated = (noisy(one, noise, seed) for one in (Kind.UNDISTURBED, Kind.REPEATED))
+    base, repeated = (noisy(one, noise, seed) for one in (RunKind.UNDISTURBED, RunKind.REPEATED))
     return verdict(base, noisy(kind, noise, seed, **errors), repeated)
 
 
 def alarms(base, run):
-    return [finding.text for finding in judge(base, run) if finding.verdict is Verdict.FAILED]
+    return [finding.text for finding in judge(base, run) if finding.verdict is Gravity.FAILED]
 
 
 def fix(base, run):
@@ -98,8 +100,8 @@ def lose(base, run, name="count", value=lambda s: s):
     ids=["rounding", "early", "sudden and late", "small and late", "a step short"],
 )
 def test_a_stand_in_is_ok_only_if_it_has_the_planned_replicas_gradients(errors, length, expected):
-    planned = make(Kind.PLANNED, trained=lambda s: {GRADIENTS: tensor(), WEIGHTS: tensor()})
-    run = make(Kind.STAND_IN, length, trained=lambda s: {GRADIENTS: tensor(errors(s)), WEIGHTS: tensor()})
+    planned = make(RunKind.PLANNED, trained=lambda s: {GRADIENTS: tensor(), WEIGHTS: tensor()})
+    run = make(RunKind.STAND_IN, length, trained=lambda s: {GRADIENTS: tensor(errors(s)), WEIGHTS: tensor()})
     assert judge(planned, run)[0].verdict.name == expected
 
 
@@ -120,7 +122,7 @@ def test_an_attribute_is_named_if_a_joiner_lacks_it_but_not_if_it_differs_in_eve
         return {"attributes": found | ({} if is_new else {"Net.scale": "2"})}
 
     base = make(each=lambda *at: attributes(*at, False))
-    run = make(Kind.KILL, each=lambda *at: attributes(*at, True))
+    run = make(RunKind.KILL, each=lambda *at: attributes(*at, True))
     run.attempts.append(run.updates[FAULT, 1])
     assert verdict(base, run) == "OK"
     assert any(one.text.endswith("lacks: Net.count, Net.scale") for one in judge(base, run))
@@ -135,7 +137,7 @@ def test_the_fault_is_inside_a_later_epoch_and_in_the_first_update_of_a_gan():
 
 
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.parametrize("kind", [Kind.KILL, Kind.LOSS, Kind.REFERENCE])
+@pytest.mark.parametrize("kind", [RunKind.KILL, RunKind.LOSS, RunKind.REFERENCE])
 def test_small_noise_passes_and_large_noise_is_inconclusive(kind, seed):
     assert through_noise(kind, 10 ** random.Random(seed).uniform(-8, -4.5), seed) == "OK"
     assert through_noise(kind, 10 ** random.Random(seed).uniform(-3, -1), seed) == "INCONCLUSIVE"
@@ -143,19 +145,19 @@ def test_small_noise_passes_and_large_noise_is_inconclusive(kind, seed):
 
 @pytest.mark.parametrize(("noise", "error"), [(0, 1e-7), (2e-7, 1e-4), (1e-5, 1e-2), (1e-3, 0.5)])
 def test_noise_does_not_hide_a_lost_ema(noise, error):
-    assert through_noise(Kind.KILL, noise, ema=lambda s: error * (s >= FAULT)) == "FAILED"
+    assert through_noise(RunKind.KILL, noise, ema=lambda s: error * (s >= FAULT)) == "FAILED"
 
 
 @pytest.mark.parametrize(("error", "expected"), [(0.01, "INCONCLUSIVE"), (0.5, "FAILED")])
 def test_a_small_jump_of_a_noisy_gradient_long_after_the_fault_is_not_blamed_on_the_port(error, expected):
-    assert through_noise(Kind.KILL, 2e-7, gradient=lambda s: error * (s >= 16)) == expected
+    assert through_noise(RunKind.KILL, 2e-7, gradient=lambda s: error * (s >= 16)) == expected
 
 
 def test_a_value_that_varies_without_a_fault_is_named_and_hides_no_other():
     base = make(own=lambda s: {"time": "1000000001", "best": "1"})
-    run = make(Kind.KILL, own=lambda s: {"time": "1000000002" if s < FAULT else "1000000900", "best": "1"})
+    run = make(RunKind.KILL, own=lambda s: {"time": "1000000002" if s < FAULT else "1000000900", "best": "1"})
     note = judge(base, run)[0]
-    assert (note.verdict, "time" in note.text) == (Verdict.NOT_COMPARED, True)
+    assert (note.verdict, "time" in note.text) == (Gravity.NOT_COMPARED, True)
     run.updates[12, 1].own["best"] = "nan"
     assert alarms(base, run) == ["step 12: best is nan instead of 1"]
 
@@ -163,7 +165,7 @@ def test_a_value_that_varies_without_a_fault_is_named_and_hides_no_other():
 def test_the_cause_in_the_restarted_replica_is_reported_before_its_effect_on_the_survivor():
     base = make(state=lambda s: {"a": "1", "b": "1", "count": "1"}, trained=lambda s: {GRADIENTS: tensor()})
     run = make(
-        Kind.KILL,
+        RunKind.KILL,
         trained=lambda s: {GRADIENTS: tensor(s >= FAULT)},
         each=lambda s, p: {"state": {"a": "1", "b": "1", "count": "0" if p and s >= FAULT else "1"}},
     )
@@ -173,7 +175,7 @@ def test_the_cause_in_the_restarted_replica_is_reported_before_its_effect_on_the
 
 
 @pytest.mark.parametrize(("name", "is_named"), [("criterion.centre", True), ("norm.running_mean", False)])
-@pytest.mark.parametrize("kind", [Kind.KILL, Kind.REFERENCE])
+@pytest.mark.parametrize("kind", [RunKind.KILL, RunKind.REFERENCE])
 def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradient(name, is_named, kind):
     base = make(each=lambda s, p: {"state": {name: tensor(p)}}, trained=lambda s: {GRADIENTS: tensor()})
     run = make(kind, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)}, num_collectives=lambda s: 1)
@@ -186,7 +188,7 @@ def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradien
 )
 def test_a_fix_uses_the_calls_of_the_scripts_framework(framework, call):
     base = make(own=lambda s: {UNREGISTERED: tensor()}, framework=lambda s: framework)
-    assert call in fix(base, make(Kind.LOSS, own=lambda s: {UNREGISTERED: tensor(s >= FAULT)}))
+    assert call in fix(base, make(RunKind.LOSS, own=lambda s: {UNREGISTERED: tensor(s >= FAULT)}))
 
 
 def test_every_fix_can_be_worded():
@@ -197,33 +199,33 @@ def test_every_fix_can_be_worded():
 @pytest.mark.parametrize(
     ("kind", "error", "expected"),
     [
-        (Kind.ABSENCE, "replica 1 has failed with NameError: log", advice.NEW_WRITER),
-        (Kind.ABSENCE, "replica 1 has failed with RuntimeError: shapes", ""),
-        (Kind.KILL, "the restarted replica 1 has failed with NameError: loss", advice.RESTART),
-        (Kind.KILL, f"{IN_SETUP}the restarted replica 1 has failed with FileNotFoundError: latest", ""),
-        (Kind.KILL, "replica 0 has failed with NameError: loss", ""),
+        (RunKind.ABSENCE, "replica 1 has failed with NameError: log", advice.NEW_WRITER),
+        (RunKind.ABSENCE, "replica 1 has failed with RuntimeError: shapes", ""),
+        (RunKind.KILL, "the restarted replica 1 has failed with NameError: loss", advice.RESTART),
+        (RunKind.KILL, f"{IN_SETUP}the restarted replica 1 has failed with FileNotFoundError: latest", ""),
+        (RunKind.KILL, "replica 0 has failed with NameError: loss", ""),
     ],
 )
 def test_a_crash_fails_and_gets_a_fix_only_if_one_fits(kind, error, expected):
     run = make(kind)
     run.error = error
-    assert judge(make(), run) == [(Verdict.FAILED, f"step 20: {error}", advice.worded(expected, ""))]
+    assert judge(make(), run) == [(Gravity.FAILED, f"step 20: {error}", advice.worded(expected, ""))]
 
 
 @pytest.mark.parametrize("fields", [{"epoch": lambda s: 3}, {"length": 0}])
 def test_a_resume_from_files_that_the_check_cannot_undo_is_named(fields):
-    (finding,) = judge(make(), make(Kind.KILL, **fields))
-    assert (finding.verdict, "own resume" in finding.text) == (Verdict.INCONCLUSIVE, True)
+    (finding,) = judge(make(), make(RunKind.KILL, **fields))
+    assert (finding.verdict, "own resume" in finding.text) == (Gravity.INCONCLUSIVE, True)
 
 
 def test_a_replica_that_has_hardly_trained_since_its_return_proves_nothing_about_the_seeds():
-    run = make(Kind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 18})
+    run = make(RunKind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 18})
     assert verdict(make(), run) == "INCONCLUSIVE"
 
 
 def test_a_job_whose_end_was_not_seen_with_another_writer_is_inconclusive():
     base = make()
-    run = make(Kind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 12})
+    run = make(RunKind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 12})
     assert verdict(base, base) == verdict(base, run) == "OK"
     run.signals.remove(LEFT)
     assert verdict(base, run) == "INCONCLUSIVE"
@@ -237,25 +239,25 @@ def test_a_job_whose_end_was_not_seen_with_another_writer_is_inconclusive():
 )
 def test_only_a_script_that_draws_its_own_batches_may_skip_one(shift, has_loader, expected):
     base = make(batch=lambda s: [s], has_loader=lambda s: has_loader)
-    assert verdict(base, make(Kind.KILL, batch=lambda s: [s + shift * (s >= 9)])) == expected
+    assert verdict(base, make(RunKind.KILL, batch=lambda s: [s + shift * (s >= 9)])) == expected
 
 
 @pytest.mark.parametrize("stops_early", [False, True])
 def test_an_absence_may_move_an_early_stop_but_not_the_planned_end(stops_early):
     base = make()
     base.signals -= {COMPLETE} if stops_early else set()
-    assert bool(alarms(base, make(Kind.ABSENCE, length=22))) != stops_early
+    assert bool(alarms(base, make(RunKind.ABSENCE, length=22))) != stops_early
 
 
 def test_the_repeated_update_of_a_gan_is_no_alarm():
     turns = {"rates": lambda s: {"DG"[s % 2]: "1"}}
-    assert not alarms(make(**turns), make(Kind.ABSENCE, length=21, **turns))
+    assert not alarms(make(**turns), make(RunKind.ABSENCE, length=21, **turns))
 
 
 @pytest.mark.parametrize(("since", "rate", "fails"), [(20, "0", False), (20, "-1", True), (10, "0", True)])
 def test_an_unplanned_rate_is_allowed_only_as_the_end_of_a_schedule(since, rate, fails):
     base = make(rates=lambda s: {"lr": "1"}, has_loader=lambda s: True)
-    run = make(Kind.ABSENCE, length=23, rates=lambda s: {"lr": rate if s >= since else "1"})
+    run = make(RunKind.ABSENCE, length=23, rates=lambda s: {"lr": rate if s >= since else "1"})
     assert alarms(base, run) == [f"step {since}: lr is {rate} instead of 1"] * fails
 
 
@@ -270,15 +272,15 @@ def test_an_unplanned_rate_is_allowed_only_as_the_end_of_a_schedule(since, rate,
     ],
 )
 def test_the_tolerance_against_the_reference_does_not_grow_with_the_error(error, expected):
-    assert through_noise(Kind.REFERENCE, 0, gradient=error) == expected
+    assert through_noise(RunKind.REFERENCE, 0, gradient=error) == expected
 
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_reference_that_crashes_or_is_not_distributed_is_not_blamed_on_the_port(crashes):
-    reference = make(Kind.REFERENCE, length=5, world_size=lambda s: 1 + crashes)
+    reference = make(RunKind.REFERENCE, length=5, world_size=lambda s: 1 + crashes)
     reference.error = "replica 0 has failed with ZeroDivisionError" * crashes
     (finding,) = judge(make(), reference)
-    assert finding.verdict is Verdict.INCONCLUSIVE
+    assert finding.verdict is Gravity.INCONCLUSIVE
     assert ("ZeroDivisionError" if crashes else "not run distributed") in finding.text
 
 
@@ -290,7 +292,7 @@ def test_equal_random_numbers_fail_only_if_they_are_used_and_the_references_diff
 ):
     base, reference = (
         make(kind, each=lambda s, p, differs=differs: {"streams": {"torch": p * differs}, "drawn": drawn})
-        for kind, differs in ((Kind.UNDISTURBED, port_differs), (Kind.REFERENCE, reference_differs))
+        for kind, differs in ((RunKind.UNDISTURBED, port_differs), (RunKind.REFERENCE, reference_differs))
     )
     assert bool(alarms(base, reference)) == (bool(drawn) and reference_differs and not port_differs)
 
@@ -298,10 +300,10 @@ def test_equal_random_numbers_fail_only_if_they_are_used_and_the_references_diff
 @pytest.mark.parametrize(
     ("order", "expected"),
     [
-        (lambda epoch, p: random.Random(epoch).sample(range(80), 80)[p::2], Verdict.COMPARED),
-        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(80), 80)[p::2], Verdict.FAILED),
-        (lambda epoch, p: random.Random(2 * epoch + p).choices(range(80), k=40), Verdict.NOT_COMPARED),
-        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(10**9), 40), Verdict.NOT_COMPARED),
+        (lambda epoch, p: random.Random(epoch).sample(range(80), 80)[p::2], Gravity.COMPARED),
+        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(80), 80)[p::2], Gravity.FAILED),
+        (lambda epoch, p: random.Random(2 * epoch + p).choices(range(80), k=40), Gravity.NOT_COMPARED),
+        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(10**9), 40), Gravity.NOT_COMPARED),
     ],
     ids=["divided", "shuffled apart", "with replacement", "augmented"],
 )
@@ -321,7 +323,9 @@ def test_a_log_that_all_replicas_write_fails_unless_the_references_ranks_share_i
 
     base = make(each=logs({0, 1}))
     assert not alarms(base, base)
-    assert bool(alarms(base, make(Kind.REFERENCE, each=logs({0, reference_does_too})))) != reference_does_too
+    assert (
+        bool(alarms(base, make(RunKind.REFERENCE, each=logs({0, reference_does_too})))) != reference_does_too
+    )
 
 
 @pytest.mark.parametrize(
@@ -330,7 +334,7 @@ def test_a_log_that_all_replicas_write_fails_unless_the_references_ranks_share_i
 )
 def test_a_cache_may_be_built_by_any_one_replica(names, step, fails):
     base = make(each=lambda s, p: {"written": {names[p]: False} if s == step and names[p] else {}})
-    assert bool(alarms(base, make(Kind.REFERENCE))) == fails
+    assert bool(alarms(base, make(RunKind.REFERENCE))) == fails
 
 
 @pytest.mark.parametrize(
@@ -349,8 +353,8 @@ def test_a_survivor_must_take_over_the_writers_files_but_need_not_find_a_best_mo
         each=lambda s, p: {"written": {} if p or s != 5 else in_loop, "num_writer_queries": asks or s == 0}
     )
     base.ends[0] = Update(index=20, written=at_end)
-    assert bool(alarms(base, make(Kind.ABSENCE))) == fails
-    assert not alarms(base, make(Kind.ABSENCE, written=lambda s: in_loop))
+    assert bool(alarms(base, make(RunKind.ABSENCE))) == fails
+    assert not alarms(base, make(RunKind.ABSENCE, written=lambda s: in_loop))
 
 
 @pytest.mark.parametrize(
@@ -367,7 +371,9 @@ def test_a_survivor_must_take_over_the_writers_files_but_need_not_find_a_best_mo
 )
 def test_the_replicas_must_not_all_evaluate_the_first_ranks_data(in_port, in_reference, fails):
     base = make(each=lambda s, p: {"evaluated": in_port[p]})
-    assert bool(alarms(base, make(Kind.REFERENCE, each=lambda s, p: {"evaluated": in_reference[p]}))) == fails
+    assert (
+        bool(alarms(base, make(RunKind.REFERENCE, each=lambda s, p: {"evaluated": in_reference[p]}))) == fails
+    )
 
 
 @pytest.mark.parametrize(
@@ -386,7 +392,7 @@ def test_a_value_in_the_state_that_only_the_writer_changes_fails(of_other, fails
 def test_a_resumed_job_must_write_the_files_whose_names_do_not_vary(names, expected, how):
     base, repeated, run = (
         make(kind, each=lambda s, p, name=name: {how: {name: False} if (s, p) == (16, 0) else {}})
-        for kind, name in zip((Kind.UNDISTURBED, Kind.REPEATED, Kind.LOSS), names, strict=True)
+        for kind, name in zip((RunKind.UNDISTURBED, RunKind.REPEATED, RunKind.LOSS), names, strict=True)
     )
     run.ends = {0: Update(), 1: Update()}
     assert verdict(base, run, repeated) == expected
@@ -405,9 +411,10 @@ def test_only_a_folder_from_before_the_fault_may_get_a_new_number(usual, resumed
         return make(kind, each=lambda s, p: {"written": {files[s]: False} if s in files and not p else {}})
 
     base, repeated = (
-        writing(kind, {0: "logs/v_0/hparams.yaml", 16: usual}) for kind in (Kind.UNDISTURBED, Kind.REPEATED)
+        writing(kind, {0: "logs/v_0/hparams.yaml", 16: usual})
+        for kind in (RunKind.UNDISTURBED, RunKind.REPEATED)
     )
-    run = writing(Kind.LOSS, {16: resumed})
+    run = writing(RunKind.LOSS, {16: resumed})
     run.ends = {0: Update(), 1: Update()}
     assert verdict(base, run, repeated) == expected
 
@@ -415,33 +422,33 @@ def test_only_a_folder_from_before_the_fault_may_get_a_new_number(usual, resumed
 @pytest.mark.parametrize(("drawn", "call"), [({"torch"}, "manager.seed"), (set(), "ftkit.Lanes")])
 def test_a_seed_is_advised_only_if_the_script_draws_random_numbers(drawn, call):
     base = make(batch=lambda s: [s], drawn=lambda s: drawn)
-    assert call in fix(base, make(Kind.KILL, batch=lambda s: [s % FAULT]))
+    assert call in fix(base, make(RunKind.KILL, batch=lambda s: [s % FAULT]))
 
 
 def test_another_result_from_the_same_gradient_is_blamed_on_an_optimizer_that_is_not_in_the_state():
     def advised(state):
         base = make(trained=lambda s: {WEIGHTS: tensor()}, state=lambda s: state)
         return fix(
-            base, make(Kind.KILL, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}, state=lambda s: state)
+            base, make(RunKind.KILL, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}, state=lambda s: state)
         )
 
     assert advised({}) == "pass the optimizer to ftkit.prepare" != advised({"adam.state.0.step": "1"})
 
 
 def test_batches_that_the_check_cannot_see_are_not_listed_as_compared():
-    findings = judge(make(batch=lambda s: []), make(Kind.KILL, batch=lambda s: []))
-    assert [one.verdict for one in findings if "batches" in one.text] == [Verdict.NOT_COMPARED]
+    findings = judge(make(batch=lambda s: []), make(RunKind.KILL, batch=lambda s: []))
+    assert [one.verdict for one in findings if "batches" in one.text] == [Gravity.NOT_COMPARED]
 
 
 def absence(of_first, of_survivor):
     """Return a run whose first writer is absent from the fault on. The arguments give each step's fields."""
-    run = make(Kind.ABSENCE, each=lambda s, p: of_survivor(s) if p else of_first(s))
+    run = make(RunKind.ABSENCE, each=lambda s, p: of_survivor(s) if p else of_first(s))
     for step in range(FAULT, 20):
         del run.updates[step, 0]
     return run
 
 
-def with_writer(fields, kind=Kind.UNDISTURBED):
+def with_writer(fields, kind=RunKind.UNDISTURBED):
     return make(kind, each=lambda s, p: {} if p else fields(s))
 
 
@@ -471,7 +478,7 @@ def test_a_survivor_must_continue_each_log_of_the_setup(of_survivor, fails):
 )
 def test_a_file_that_the_survivor_had_no_reason_to_continue_is_named_without_an_alarm(fields):
     findings = judge(with_writer(fields), absence(fields, lambda s: {}))
-    assert [one.verdict for one in findings if "notes" in one.text] == [Verdict.NOT_COMPARED]
+    assert [one.verdict for one in findings if "notes" in one.text] == [Gravity.NOT_COMPARED]
 
 
 def test_a_log_that_was_opened_in_a_repeated_update_is_not_forgotten():
@@ -492,7 +499,7 @@ def test_a_reference_that_averages_in_its_optimizer_is_compared_by_its_updates(s
         rates=lambda s: {"the rate of Muon's group 0": "1"},
     )
     reference = make(
-        Kind.REFERENCE,
+        RunKind.REFERENCE,
         each=lambda s, p: {"trained": {GRADIENTS: tensor(1 if sums else 1 + p), WEIGHTS: tensor(rate * s)}},
         rates=lambda s: {"the rate of DistributedMuon's group 0": "1"},
         reduces_in_optimizer=lambda s: sums,
@@ -509,7 +516,7 @@ def test_such_an_optimizer_may_amplify_the_rounding_errors_of_equal_gradients(gr
         trained=lambda s: {WEIGHTS: tensor(speed * s / 100)}, incoming=lambda s: tensor(gradient).sketch
     )
     reference = make(
-        Kind.REFERENCE,
+        RunKind.REFERENCE,
         each=lambda s, p: {"trained": {WEIGHTS: tensor(s / 100)}, "incoming": tensor(p - 0.5).sketch},
         reduces_in_optimizer=lambda s: True,
     )
@@ -527,7 +534,7 @@ def saving(*steps):
 
 @pytest.mark.parametrize(("steps", "is_tested"), [((4, 8, 12), False), ((), False), ((4, 16), True)])
 def test_a_best_score_is_untested_if_the_first_evaluation_after_the_fault_saves_anyway(steps, is_tested):
-    findings = judge(with_writer(saving(*steps)), with_writer(saving(*steps), Kind.LOSS))
+    findings = judge(with_writer(saving(*steps)), with_writer(saving(*steps), RunKind.LOSS))
     assert any("best score" in one.text for one in findings) != is_tested
 
 
@@ -536,7 +543,7 @@ def test_a_best_score_is_untested_if_the_first_evaluation_after_the_fault_saves_
     [((4,), (4, 12), "best metric"), ((6, 12), (6, 15), "variables"), ((1,), (1, 10), "variables")],
 )
 def test_only_a_further_save_after_an_evaluation_is_blamed_on_a_best_score(usual, resumed, words):
-    runs = with_writer(saving(*usual)), with_writer(saving(*resumed), Kind.LOSS)
+    runs = with_writer(saving(*usual)), with_writer(saving(*resumed), RunKind.LOSS)
     assert not fix(*runs)
     assert "counters" in fix(*lose(*runs))
     assert words in fix(*lose(*runs, "lowest", lambda s: 0.5))
@@ -546,14 +553,14 @@ def test_only_a_further_save_after_an_evaluation_is_blamed_on_a_best_score(usual
 def test_a_missed_stop_within_an_epoch_is_blamed_on_a_counter(epoch_length, words):
     base = make(epoch=lambda s: s // epoch_length)
     base.signals.remove(COMPLETE)
-    run = make(Kind.LOSS, length=30)
+    run = make(RunKind.LOSS, length=30)
     assert not fix(base, run)
     assert words in fix(*lose(*lose(base, run), "bad_epochs", lambda s: 1))
 
 
 @pytest.mark.parametrize("error", ["", "no optimizer has stepped"])
 def test_a_survivor_that_ends_one_step_early_has_counted_the_failed_step(error):
-    run = make(Kind.KILL, length=19)
+    run = make(RunKind.KILL, length=19)
     run.add(Update(index=19, is_end=True))
     run.error = error
     assert "counters" in fix(*lose(make(), run))
@@ -568,7 +575,7 @@ def test_a_divided_pass_without_training_fails_unless_it_may_collect_the_trainin
 
 @pytest.mark.parametrize("gathers", [False, True])
 def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gathers):
-    run = make(Kind.ABSENCE, num_collectives=lambda s: 1)
+    run = make(RunKind.ABSENCE, num_collectives=lambda s: 1)
     run.error = "replica 1 has failed with RuntimeError: The expanded size of the tensor (4) must match"
     assert ("wrap around" in fix(make(num_gathered=lambda s: 8 * gathers), run)) == gathers
 
@@ -579,20 +586,20 @@ def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gat
     ids=["whole batches", "has wrapped around", "no queue"],
 )
 def test_a_queue_of_whole_global_batches_is_named_without_a_crash(places, is_named):
-    findings = judge(make(num_gathered=lambda s: 8, queue_places=places), make(Kind.ABSENCE))
-    assert [one.verdict for one in findings if "queue" in one.text] == [Verdict.INCONCLUSIVE] * is_named
+    findings = judge(make(num_gathered=lambda s: 8, queue_places=places), make(RunKind.ABSENCE))
+    assert [one.verdict for one in findings if "queue" in one.text] == [Gravity.INCONCLUSIVE] * is_named
 
 
 @pytest.mark.parametrize(("state", "expected"), [({}, "INCONCLUSIVE"), ({"scheduler.last_epoch": "1"}, "OK")])
 def test_an_unprepared_scheduler_is_not_ok_because_its_period_divides_the_faults_epoch(state, expected):
     fields = {"has_scheduler": lambda s: True, "state": lambda s: state}
-    assert verdict(make(**fields), make(Kind.LOSS, **fields)) == expected
+    assert verdict(make(**fields), make(RunKind.LOSS, **fields)) == expected
 
 
 @pytest.mark.parametrize("changes", [False, True])
 def test_a_registered_dict_that_never_changes_may_have_been_replaced(changes):
     base = make(own=lambda s: {"stats.mean": str(s * changes)}, trained=lambda s: {GRADIENTS: tensor()})
-    run = make(Kind.KILL, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)})
+    run = make(RunKind.KILL, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)})
     assert ("in place" in fix(*lose(base, run, "stats.mean"))) != changes
 
 
@@ -605,19 +612,19 @@ def test_torchs_scaler_must_be_in_the_state_although_its_scale_has_not_changed(n
 @pytest.mark.parametrize(("name", "is_counted"), [("step-16.pt", True), ("last-model.pt", False)])
 def test_a_missing_file_is_blamed_on_a_counter_only_if_its_name_has_a_number(name, is_counted):
     base = with_writer(lambda s: {"written": {name: False} if s == 16 else {}})
-    assert ("counters" in fix(*lose(base, make(Kind.LOSS)))) == is_counted
+    assert ("counters" in fix(*lose(base, make(RunKind.LOSS)))) == is_counted
 
 
 def test_a_replicas_own_statistic_is_not_blamed_for_another_result_from_the_same_gradient():
     base = make(each=lambda s, p: {"own": {"loss": str(p)}, "trained": {WEIGHTS: tensor()}})
-    assert not fix(base, make(Kind.REFERENCE, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}))
+    assert not fix(base, make(RunKind.REFERENCE, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}))
 
 
 @pytest.mark.parametrize("saves", [False, True])
 def test_a_log_of_all_replicas_does_not_hide_a_survivor_that_saves_nothing(saves):
     base = make(written=lambda s: {"main.log": True})
     base.ends[0] = Update(index=20, written={"final.pt": False})
-    run = make(Kind.ABSENCE, written=lambda s: {"main.log": True})
+    run = make(RunKind.ABSENCE, written=lambda s: {"main.log": True})
     run.ends[1] = Update(index=20, written={"final.pt": False} if saves else {})
     assert bool(alarms(base, run)) != saves
 
@@ -631,35 +638,37 @@ DIFFERENCES = {
 
 
 @pytest.mark.parametrize("what", DIFFERENCES)
-@pytest.mark.parametrize(("kind", "since"), [(Kind.REFERENCE, 0), (Kind.REFERENCE, 5), (Kind.KILL, FAULT)])
+@pytest.mark.parametrize(
+    ("kind", "since"), [(RunKind.REFERENCE, 0), (RunKind.REFERENCE, 5), (RunKind.KILL, FAULT)]
+)
 def test_a_difference_without_evidence_of_its_cause_gets_no_advice(what, kind, since):
     """The reference reduces a loss for its log, which is no reason to blame a collective."""
     run = make(kind, each=lambda s, p: DIFFERENCES[what](s >= since), num_collectives=lambda s: 1)
     (finding,) = judge(make(each=lambda s, p: DIFFERENCES[what](False)), run)
-    assert (finding.verdict, finding.fix) == (Verdict.FAILED, "")
+    assert (finding.verdict, finding.fix) == (Gravity.FAILED, "")
 
 
 def test_a_variable_that_varies_without_a_fault_is_no_evidence():
-    base, run = (make(kind, rates=lambda s: {"lr": "1"}) for kind in (Kind.UNDISTURBED, Kind.KILL))
+    base, run = (make(kind, rates=lambda s: {"lr": "1"}) for kind in (RunKind.UNDISTURBED, RunKind.KILL))
     run.updates[12, 1].rates["lr"] = "3"
     lose(*lose(base, run), "seconds", lambda s: 0.5)
-    (finding,) = judge(base, run, make(Kind.REPEATED, variables=lambda s: {"seconds": "0.6"}))
+    (finding,) = judge(base, run, make(RunKind.REPEATED, variables=lambda s: {"seconds": "0.6"}))
     assert finding.text.endswith("the fault has changed the script's count")
 
 
 @pytest.mark.parametrize(
     ("sample", "expected"),
     [
-        (lambda s: s % 8, Verdict.COMPARED),
-        (lambda s: 2 * s % 8 + 1, Verdict.FAILED),
-        (lambda s: 2 * s % 8 + 1 if s < 4 else 100 + s, Verdict.INCONCLUSIVE),
-        (lambda s: 100 + s, Verdict.NOT_COMPARED),
+        (lambda s: s % 8, Gravity.COMPARED),
+        (lambda s: 2 * s % 8 + 1, Gravity.FAILED),
+        (lambda s: 2 * s % 8 + 1 if s < 4 else 100 + s, Gravity.INCONCLUSIVE),
+        (lambda s: 100 + s, Gravity.NOT_COMPARED),
     ],
     ids=["takes over", "repeats its own", "has not come to it", "augmented"],
 )
 def test_a_survivor_must_train_on_the_data_of_a_replica_that_stays_away(sample, expected):
     base = make(each=lambda s, p: {"dealt": [(2 * s + p) % 8]})
-    run = make(Kind.AWAY, dealt=lambda s: [sample(s)])
+    run = make(RunKind.AWAY, dealt=lambda s: [sample(s)])
     run.updates = {key: update for key, update in run.updates.items() if update.process}
     assert [finding.verdict for finding in judge(base, run)] == [expected]
 
@@ -676,7 +685,7 @@ def test_a_collective_of_one_number_is_blamed_only_if_the_port_has_kept_it_befor
     ours = {GRADIENTS: tensor(0.5), WEIGHTS: tensor()}
     base = make(trained=lambda s: ours, combines_in_replica=lambda s: is_kept)
     reference = make(
-        Kind.REFERENCE, trained=lambda s: ours | {GRADIENTS: tensor()}, num_collectives=lambda s: 1
+        RunKind.REFERENCE, trained=lambda s: ours | {GRADIENTS: tensor()}, num_collectives=lambda s: 1
     )
     assert ("manager.allreduce" in fix(base, reference)) == is_kept
 
@@ -685,24 +694,24 @@ def test_a_collective_of_one_number_is_blamed_only_if_the_port_has_kept_it_befor
 def test_a_single_pass_over_a_prepared_loader_is_not_told_to_replace_its_range(length, expected):
     loop = {"is_counted": lambda s: False, "num_draws": lambda s: 1, "epoch": lambda s: s // length}
     base = make(rates=lambda s: {"rate": str(s)}, **loop)
-    run = make(Kind.LOSS, rates=lambda s: {"rate": str(s % FAULT)}, **loop)
+    run = make(RunKind.LOSS, rates=lambda s: {"rate": str(s % FAULT)}, **loop)
     assert expected in fix(*lose(base, run))
 
 
 @pytest.mark.parametrize("has_asked", [False, True])
 def test_a_factor_of_two_blames_the_world_size_only_if_the_script_lacks_the_planned_one(has_asked):
     port = make(rates=lambda s: {"lr": "0.1"}, has_planned_size=lambda s: has_asked and s == 0)
-    reference = make(Kind.REFERENCE, rates=lambda s: {"lr": "0.2"})
+    reference = make(RunKind.REFERENCE, rates=lambda s: {"lr": "0.2"})
     assert fix(port, reference) == ("" if has_asked else advice.worded(advice.WORLD_SIZE, ""))
 
 
 @pytest.mark.parametrize(("has_lanes", "expected"), [(False, advice.SAME_DATA), (True, advice.OWN_PART)])
 def test_equal_samples_from_lanes_are_not_blamed_on_a_samplers_seed(has_lanes, expected):
     port = make(samples=lambda s: [s], num_draws=lambda s: 1, reads_lanes=lambda s: has_lanes)
-    assert fix(port, make(Kind.REFERENCE)) == expected
+    assert fix(port, make(RunKind.REFERENCE)) == expected
 
 
 def test_a_replica_in_evaluation_mode_is_not_said_to_have_another_batch():
     port = make(is_indexed=lambda s: True, each=lambda s, process: {"batch": []} if s > 4 and process else {})
-    (text,) = alarms(port, make(Kind.REFERENCE))
+    (text,) = alarms(port, make(RunKind.REFERENCE))
     assert "step 5: no layer in training mode" in text

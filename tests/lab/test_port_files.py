@@ -86,11 +86,11 @@ def test_the_files_of_other_programs_and_caches_stay(home):
 
 def test_a_resumed_run_finds_the_files_from_the_time_of_the_fault(home):
     before = contents(home)
-    first = run(home, "first", CHANGES + """    files.snapshot(folder); Path("last.pt").write_text("late")""")
+    first = run(home, "first", CHANGES + """    files.backup(folder); Path("last.pt").write_text("late")""")
     files.undo(first)
     second = first.with_name("second")
     second.mkdir()
-    files.restore_snapshot(first, second)
+    files.restore_backup(first, second)
     for name in ("last.pt", "logs/version_0/events", "latest/step-3/weights"):
         assert (home / name).read_text() == "new"
     files.undo(second)

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from ftkit.lab.port import stand_in
-from ftkit.lab.port.records import PLAN, Kind, Plan
+from ftkit.lab.port.records import PLAN, RunKind, RunPlan
 from ftkit.launcher.guardian import kill, processes
 from tests.conftest import wait_until
 
@@ -54,7 +54,7 @@ def start(tmp_path):
         (packages / f"{name}.py").write_text(LIBRARY)
     (tmp_path / "own.py").write_text(OWN)
     (tmp_path / "train.py").write_text(SCRIPT)
-    (folder / PLAN).write_bytes(msgspec.json.encode(Plan(kind=Kind.ABSENCE, limit=9)))
+    (folder / PLAN).write_bytes(msgspec.json.encode(RunPlan(kind=RunKind.ABSENCE, limit=9)))
 
     def run(replica, end="0", **variables):
         env = {"PYTHONPATH": str(packages), "IMPORTS": str(tmp_path / "imports"), "RANK": "0"} | variables

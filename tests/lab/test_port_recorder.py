@@ -6,8 +6,8 @@ import sys
 import pytest
 import torch
 
-from ftkit.lab.port.recorder import Recorder
-from ftkit.lab.port.records import Kind, Plan
+from ftkit.lab.port.recorder import UpdateRecorder
+from ftkit.lab.port.records import RunKind, RunPlan
 
 
 def test_the_tokens_stand_for_the_batch_even_if_the_model_embeds_their_positions_first(tmp_path, monkeypatch):
@@ -15,7 +15,7 @@ def test_the_tokens_stand_for_the_batch_even_if_the_model_embeds_their_positions
     monkeypatch.setattr(torch, "use_deterministic_algorithms", lambda *_, **__: None)
 
     def first(*inputs):
-        recorder = Recorder(Plan(kind=Kind.ABSENCE, limit=9), 0, tmp_path / "log")
+        recorder = UpdateRecorder(RunPlan(kind=RunKind.ABSENCE, limit=9), 0, tmp_path / "log")
         for one in inputs:
             recorder._before_forward(torch.nn.Embedding(9, 2), (one,))
         return recorder.update.batch[0]
@@ -26,20 +26,20 @@ def test_the_tokens_stand_for_the_batch_even_if_the_model_embeds_their_positions
 
 SETUP = """
 import pathlib, numpy as np, torch
-from ftkit.lab.port.recorder import Recorder
-from ftkit.lab.port.records import Kind, Plan
+from ftkit.lab.port.recorder import UpdateRecorder
+from ftkit.lab.port.records import RunKind, RunPlan
 from ftkit.runtime.state.generators import find_generators
 
 weight = torch.nn.Parameter(torch.ones(1))
 """
 REPLAY = """
-Recorder(Plan(kind=Kind.REFERENCE, limit=9, seeds={0: {0: 7}}), 0, pathlib.Path("log")).install()
+UpdateRecorder(RunPlan(kind=RunKind.REFERENCE, limit=9, seeds={0: {0: 7}}), 0, pathlib.Path("log")).install()
 torch.optim.SGD([weight], 0.1)
 np.random.seed(3)
 assert np.random.random() == np.random.RandomState(7).random()
 """
 BORROW = """
-Recorder(Plan(kind=Kind.ABSENCE, limit=9), 0, pathlib.Path("log")).install()
+UpdateRecorder(RunPlan(kind=RunKind.ABSENCE, limit=9), 0, pathlib.Path("log")).install()
 optimizer, drawn = torch.optim.SGD([weight], 0.1), set()
 generator = find_generators({}, lambda: None)["numpy"]
 for replica in range(2):

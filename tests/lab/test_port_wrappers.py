@@ -4,8 +4,8 @@ import sys
 
 import torch
 
-from ftkit.lab.port.recorder import Recorder
-from ftkit.lab.port.records import Plan
+from ftkit.lab.port.recorder import UpdateRecorder
+from ftkit.lab.port.records import RunPlan
 
 
 class Noisy:
@@ -20,7 +20,7 @@ class Noisy:
 
 def draws(log, *, reads_ahead):
     """Return the wrapper's random number and the script's for each step."""
-    recorder = Recorder(Plan(limit=9, groups=1, ranks=1), 0, log)
+    recorder = UpdateRecorder(RunPlan(limit=9, groups=1, ranks=1), 0, log)
     batches = iter([*Noisy(recorder)] if reads_ahead else Noisy(recorder))
     found = []
     for step in range(4):
@@ -38,7 +38,7 @@ def test_reading_ahead_changes_neither_the_wrappers_numbers_nor_the_scripts(tmp_
 
 def test_a_script_draws_the_same_noise_if_its_loader_has_private_generators(tmp_path):
     """ftkit reads an endless sampler in this way, and a diffusion model draws noise for each micro-batch."""
-    recorder = Recorder(Plan(limit=9, groups=1, ranks=1), 0, tmp_path / "log")
+    recorder = UpdateRecorder(RunPlan(limit=9, groups=1, ranks=1), 0, tmp_path / "log")
     usual = [torch.rand(()).item() for _ in Noisy(recorder)]
     batches = iter(Noisy(recorder))
 

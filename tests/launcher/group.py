@@ -5,14 +5,14 @@ from collections import deque
 from ftkit.config import Settings
 from ftkit.core.exits import Kind
 from ftkit.launcher.blame import symptom_of
-from ftkit.launcher.messages import Action, Send
-from ftkit.launcher.node import NodeMachine, Phase
-from ftkit.launcher.outcome import KeeperView, Stage
-from ftkit.launcher.restarts import Host
+from ftkit.launcher.messages import NodeAction, Send
+from ftkit.launcher.node import NodeMachine, NodePhase
+from ftkit.launcher.outcome import KeeperView, ScriptStage
+from ftkit.launcher.restarts import NodeHost
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.telemetry.event_log import Event
 
-SIGNALS = (Action.SPAWN, Action.TERMINATE, Action.KILL)
+SIGNALS = (NodeAction.SPAWN, NodeAction.TERMINATE, NodeAction.KILL)
 RUN = {"is_scheduled": True, "restarts_healthy_at_once": True, "grace_s": LaunchSpec.exit_timeout_s}
 ONCE = {**RUN, "in_place": False, "max_restarts": 0}
 """The policies of `ftkit run`, with and without restarts in place."""
@@ -21,13 +21,13 @@ ONCE = {**RUN, "in_place": False, "max_restarts": 0}
 def machine(node=0, settings=(), **policy):
     """Return a node whose restart delays have no jitter."""
     spec = LaunchSpec(argv=("true",), num_groups=1, node=node, **policy)
-    host, settings = Host(f"host-{node}", f"id-{node}"), Settings.resolve(**dict(settings))
+    host, settings = NodeHost(f"host-{node}", f"id-{node}"), Settings.resolve(**dict(settings))
     return NodeMachine(spec, settings, "a", host, 0.0, uniform=lambda: 0.5, new_port=lambda: 7 + node)
 
 
 def trained_to(step, **more):
     return KeeperView(
-        **{"stage": Stage.IN_JOB, "joined": True, "trained": True, "position": (0, step), **more}
+        **{"stage": ScriptStage.IN_JOB, "joined": True, "trained": True, "position": (0, step), **more}
     )
 
 
@@ -46,7 +46,7 @@ class Group:
             if isinstance(effect, Send):
                 for wire in (wire for (sender, _), wire in self.wires.items() if sender == node):
                     wire.append(effect.message)
-            elif effect is Action.CONNECT and node:
+            elif effect is NodeAction.CONNECT and node:
                 self.wires[node, 0].append(self.nodes[node].hello)
             elif effect in SIGNALS:
                 self.acts[node].append(effect)
@@ -82,7 +82,7 @@ class Group:
 
     def run(self, exits, ran_s=1.0, step=None, repeats=0, **more):
         """Play one start, in which the script trains to `step` or does not join."""
-        if self.first.phase is Phase.WAITING:
+        if self.first.phase is NodePhase.WAITING:
             self.at(self.now + 100)
         self.now += ran_s
         if step is not None:

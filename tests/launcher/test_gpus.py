@@ -3,8 +3,8 @@
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.lab.port.records import Plan
-from ftkit.lab.port.runs import Check
+from ftkit.lab.port.records import RunPlan
+from ftkit.lab.port.runs import PortCheck
 from ftkit.launcher.gpus import visible_gpus
 
 
@@ -37,7 +37,7 @@ def test_the_variable_overrides_the_driver_and_a_machine_may_have_no_driver(one_
 )
 def test_the_port_check_shows_each_rank_one_gpu(tmp_path, visible, ranks, shown):
     unused = {"reference": (), "etcd": "", "patience_s": 1, "settings": {}, "on_progress": print}
-    check = Check(script=["train.py"], folder=tmp_path, groups=2, nproc=ranks, devices=0, **unused)
+    check = PortCheck(script=["train.py"], folder=tmp_path, groups=2, nproc=ranks, devices=0, **unused)
     env = {"CUDA_VISIBLE_DEVICES": visible}
-    words = check._command(Plan(limit=9, ranks=ranks), tmp_path, env)
+    words = check._command(RunPlan(limit=9, ranks=ranks), tmp_path, env)
     assert (env["CUDA_VISIBLE_DEVICES"], words[words.index("--devices-per-group") + 1]) == (shown, ranks)

@@ -8,18 +8,18 @@ from hypothesis import strategies as st
 
 from ftkit.config.release import UNTOLD, release
 from ftkit.core.exits import Failure, Kind
-from ftkit.keeper.status_pipe import Alone, Exiting, Position, Training, Waiting
+from ftkit.keeper.status_pipe import Alone, Exiting, GroupWaits, Position, Trains
 from ftkit.launcher.group_start import LAST_REPORT_S, RANKS_GRACE_S
-from ftkit.launcher.messages import Action, Ended, Exit, Hello, Lost, Send
-from ftkit.launcher.node import REFUSED_S, Phase
-from ftkit.launcher.outcome import KeeperView, Stage, StartOutcome
-from ftkit.launcher.restarts import History
+from ftkit.launcher.messages import Ended, NodeAction, NodeExit, NodeHello, NodeLost, Send
+from ftkit.launcher.node import REFUSED_S, NodePhase
+from ftkit.launcher.outcome import KeeperView, ScriptStage, StartOutcome
+from ftkit.launcher.restarts import RestartHistory
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.summary import combine
 from tests.launcher.group import ONCE, RUN, Group, machine, trained_to
 from tests.launcher.histories import BUG, VICTIM
 
-SPAWN, TERMINATE, KILL = Action.SPAWN, Action.TERMINATE, Action.KILL
+SPAWN, TERMINATE, KILL = NodeAction.SPAWN, NodeAction.TERMINATE, NodeAction.KILL
 
 
 def test_the_failure_of_a_rank_stops_the_others_and_restarts_the_group():
@@ -93,9 +93,9 @@ def test_whatever_happens_ranks_are_never_started_twice_and_the_end_is_final(scr
         if SPAWN in acts:
             assert (alive, over) == (set(), False)
             alive = {0, 1, 2}
-        over = over or group.first.phase is Phase.OVER
+        over = over or group.first.phase is NodePhase.OVER
         assert (group.first.exit is not None) == over
-        assert bool(alive) == (group.first.phase is Phase.RUNNING)
+        assert bool(alive) == (group.first.phase is NodePhase.RUNNING)
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_a_suspended_node_does_not_keep_a_failed_group_from_exiting():
 def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
     first, *others = (machine(n, {"quorum_timeout": 10}, nodes=3, **ONCE) for n in range(3))
     first.tick(0)
-    for node, message in ((1, others[0].hello), (1, Lost("closed")), (2, others[1].hello)):
+    for node, message in ((1, others[0].hello), (1, NodeLost("closed")), (2, others[1].hello)):
         first.receive(node, message, 0)
         assert SPAWN not in first.tick(0)
     assert "waiting for node 1 of a" in first.tick(5)
@@ -177,7 +177,9 @@ def test_nodes_with_different_releases_exit_and_name_both(told, named):
     """Their ranks would crash at each start, because they share one keeper."""
     first, other = (machine(n, nodes=2, **RUN) for n in range(2))
     first.tick(0)
-    first.receive(1, Hello(other.hello.flags.partition(" with")[0] + told, other.hello.host, History()), 0)
+    first.receive(
+        1, NodeHello(other.hello.flags.partition(" with")[0] + told, other.hello.host, RestartHistory()), 0
+    )
     assert Send(first.exit) in first.tick(0)
     assert first.exit.code == 2
     assert f"node 1 has ftkit {named}, but node 0 has ftkit {release()}" in first.exit.why
@@ -185,9 +187,9 @@ def test_nodes_with_different_releases_exit_and_name_both(told, named):
 
 def test_a_node_gives_up_only_if_node_0_keeps_refusing_it():
     """The first node of the previous run may still have the port."""
-    other, refusal = machine(1, nodes=2, **ONCE), Lost("another job", is_refused=True)
+    other, refusal = machine(1, nodes=2, **ONCE), NodeLost("another job", is_refused=True)
     other.tick(0)
-    for now, message in ((0, refusal), (1, Lost("closed")), (2, refusal), (1 + REFUSED_S, refusal)):
+    for now, message in ((0, refusal), (1, NodeLost("closed")), (2, refusal), (1 + REFUSED_S, refusal)):
         other.receive(0, message, now)
         assert other.exit is None
     other.receive(0, refusal, 2 + REFUSED_S)
@@ -197,10 +199,12 @@ def test_a_node_gives_up_only_if_node_0_keeps_refusing_it():
 @pytest.mark.parametrize("new", [0, 1])
 def test_a_replacement_with_other_flags_exits_alone(new):
     nodes = [machine(n, nodes=2, nproc=1 + n, **RUN) for n in range(2)]
-    nodes[1 - new].history = History(starts=1)
+    nodes[1 - new].history = RestartHistory(starts=1)
     nodes[0].tick(0)
     nodes[0].receive(1, nodes[1].hello, 0)
-    told = [one.node for one in nodes[0].tick(0) if isinstance(one, Send) and isinstance(one.message, Exit)]
+    told = [
+        one.node for one in nodes[0].tick(0) if isinstance(one, Send) and isinstance(one.message, NodeExit)
+    ]
     assert (told, nodes[0].exit is None) == (([1], True) if new else ([], False))
 
 
@@ -250,9 +254,9 @@ def test_the_other_ranks_get_time_to_exit_unless_the_cause_is_clear(status, is_s
     ("view", "limit_s", "setting"),
     [
         (KeeperView(), 1000, "--setup-timeout"),
-        (trained_to(5, stage=Stage.AFTER), 2000, "--exit-timeout"),
-        (trained_to(5, stage=Stage.AFTER, failure=Failure(Kind.SCRIPT)), 300, "progress_timeout"),
-        (trained_to(5, stage=Stage.AFTER, failure=Failure(Kind.HANG)), 60, "timeout"),
+        (trained_to(5, stage=ScriptStage.AFTER), 2000, "--exit-timeout"),
+        (trained_to(5, stage=ScriptStage.AFTER, failure=Failure(Kind.SCRIPT)), 300, "progress_timeout"),
+        (trained_to(5, stage=ScriptStage.AFTER, failure=Failure(Kind.HANG)), 60, "timeout"),
     ],
 )
 def test_each_stage_outside_the_job_has_a_limit_that_names_its_setting(policy, view, limit_s, setting):
@@ -264,7 +268,7 @@ def test_each_stage_outside_the_job_has_a_limit_that_names_its_setting(policy, v
     assert group.codes() != [0], "a script that answers SIGTERM with 0 has still failed"
 
 
-@pytest.mark.parametrize("message", [Training("a", 5), Alone("a"), Waiting("a", "for a quorum")])
+@pytest.mark.parametrize("message", [Trains("a", 5), Alone("a"), GroupWaits("a", "for a quorum")])
 def test_no_limit_of_the_launcher_ends_a_long_training(message):
     group, status = Group(**ONCE), StatusTracker("job", ["a"], 0.0)
     status.receive(message, 0.0)
@@ -329,18 +333,18 @@ def test_a_failure_during_a_stop_does_not_shorten_the_grace_of_the_rank_that_sav
 def test_a_host_that_reports_a_broken_device_and_dies_takes_no_other_host_with_it():
     group = Group(2, 2, **RUN)
     group.exit(3, 76)
-    group.first.receive(1, Lost("closed"), 0.0)
+    group.first.receive(1, NodeLost("closed"), 0.0)
     for rank in (0, 1):
         group.first.attempt.rank_exited(rank, 1, VICTIM, 0.0)
     group.first.tick(0.0)
-    assert group.first.phase is Phase.WAITING
+    assert group.first.phase is NodePhase.WAITING
 
 
 @pytest.mark.parametrize(("why", "kinds"), [("", []), ("waiting for etcd", ["verdict"] * 2)])
 def test_a_group_that_the_job_has_refused_logs_no_crash(why, kinds):
     """A duplicate's verdict would appear in the report of the healthy job."""
     status = StatusTracker("job", ["a"], 0.0)
-    status.receive(Waiting("a", why), 0.0)
+    status.receive(GroupWaits("a", why), 0.0)
     group = Group(2, **ONCE)
     group.hear(status.view("a"))
     group.run([(0, 2, ()), (1, 2, ())])

@@ -13,7 +13,14 @@ from hypothesis import strategies as st
 from ftkit.core.exits import Failure, Kind
 from ftkit.launcher.blame import find_blame, symptom_of
 from ftkit.launcher.outcome import KeeperView, StartOutcome
-from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Host, Replacement, Review, restart_delay
+from ftkit.launcher.restarts import (
+    FORGIVEN_AFTER_S,
+    NodeHost,
+    Replacement,
+    RestartHistory,
+    Review,
+    restart_delay,
+)
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.tracebacks import LastTraceback
 from tests.launcher.group import RUN, Group, trained_to
@@ -189,7 +196,7 @@ def test_a_failure_has_followed_the_data_only_if_its_own_node_has_another_host(n
     """The spare may have failed its health check, so that the suspect host has returned."""
     group = Group(2, **RUN)
     for one in group.nodes:
-        one.history = History(furthest=(0, 5), replacements=(Replacement(node, host, "-11"),))
+        one.history = RestartHistory(furthest=(0, 5), replacements=(Replacement(node, host, "-11"),))
     assert group.run(EXITS["segfault"], step=5).codes() == [code] * 2
 
 
@@ -227,8 +234,8 @@ def aborts(error, nodes, start=OLDER, before=""):
     for node in nodes:
         outcome = outcome.merge(StartOutcome(symptoms=symptom_of("", node, -6, output.lines)))
     spec = LaunchSpec(argv=("true",), num_groups=1, nodes=2, **RUN)
-    hosts = [Host("a", "a", True), Host("b", "b", True)]
-    history = History()
+    hosts = [NodeHost("a", "a", True), NodeHost("b", "b", True)]
+    history = RestartHistory()
     for _ in range(4):
         decision = Review(spec, history, outcome, find_blame(outcome, 1), hosts).decide(0.5, is_stopped=False)
         history = decision.history
@@ -297,7 +304,7 @@ def test_after_repeated_hangs_the_spare_first_replaces_the_host_that_was_named(f
         status=-9, cause="SIGKILL", failed=True, view=trained_to(5, failure=failure), has_spare=True
     )
     spec = LaunchSpec(argv=("true",), num_groups=1, nodes=3, **RUN)
-    hosts, history = [Host(name, name, True) for name in "abc"], History()
+    hosts, history = [NodeHost(name, name, True) for name in "abc"], RestartHistory()
     for _ in range(3):
         decision = Review(spec, history, outcome, find_blame(outcome, 1), hosts).decide(0.5, is_stopped=False)
         history = decision.history

@@ -6,11 +6,11 @@ import pytest
 
 from ftkit.core.exits import Failure, Kind
 from ftkit.keeper.status_pipe import Remark
-from ftkit.launcher.messages import Exit
+from ftkit.launcher.messages import NodeExit
 from ftkit.launcher.outcome import StartOutcome
 from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
-from ftkit.launcher.summary import Summary
+from ftkit.launcher.summary import LaunchSummary
 from tests.launcher.group import ONCE, Group, trained_to
 
 
@@ -22,7 +22,7 @@ def test_a_failure_after_the_training_counts_while_the_launcher_stops(status, is
     group.first.stop(1.0)
     group.at(1.0)
     start.rank_exited(0, status, [], 2.0)
-    summary = Summary("job", StatusTracker("job", ["a"], 0.0), [signal.SIGTERM])
+    summary = LaunchSummary("job", StatusTracker("job", ["a"], 0.0), [signal.SIGTERM])
     summary.start_ended("a", start.outcome)
     assert start.outcome.stopped
     assert (summary.late_failure is not None) == is_failure
@@ -33,10 +33,10 @@ def test_a_failure_after_the_training_counts_while_the_launcher_stops(status, is
 def test_a_restart_need_not_resume_a_training_that_another_group_finishes(order, asked, code):
     status = StatusTracker("job", "ab", 0.0)
     status.groups["b"].was_in_quorum = True
-    summary = Summary("job", status, [])
+    summary = LaunchSummary("job", status, [])
     ends = {
-        "a": (Exit(2, DECLINED), StartOutcome()),
-        "b": (Exit(0, ""), StartOutcome(view=trained_to(9, asked=asked))),
+        "a": (NodeExit(2, DECLINED), StartOutcome()),
+        "b": (NodeExit(0, ""), StartOutcome(view=trained_to(9, asked=asked))),
     }
     for name in order:
         summary.exits[name], outcome = ends[name]
@@ -47,8 +47,8 @@ def test_a_restart_need_not_resume_a_training_that_another_group_finishes(order,
 def test_a_script_that_swallows_its_exception_is_not_said_to_have_ended_well():
     status = StatusTracker("job", "a", 0.0)
     status.groups["a"].view = trained_to(8, failure=Failure(Kind.SCRIPT, error="KeyError"))
-    summary = Summary("job", status, [])
-    summary.exits["a"] = Exit(0, "")
+    summary = LaunchSummary("job", status, [])
+    summary.exits["a"] = NodeExit(0, "")
     for line in (summary.of_launch()[1][-1], summary.of_run()[1][-2]):
         assert line.endswith("a failure (KeyError) at step 8")
 
@@ -59,8 +59,8 @@ def test_the_last_lines_repeat_each_warning_about_the_result_once():
     status.groups["a"].view = trained_to(8)
     for text in ("same batches", "one replica", "same batches"):
         assert not status.receive(Remark(f"WARNING: {text}"), 1.0)
-    summary = Summary("job", status, [])
-    summary.exits["a"] = Exit(0, "the script has finished")
+    summary = LaunchSummary("job", status, [])
+    summary.exits["a"] = NodeExit(0, "the script has finished")
     for code, lines in (summary.of_launch(), summary.of_run()):
         assert (code, lines[-3:-1]) == (0, ["WARNING: same batches", "WARNING: one replica"])
         assert "with 2 warnings about the result" in lines[-1]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from ftkit.core import checkpoints, notice
-from ftkit.core.checkpoints import Schedule
+from ftkit.core.checkpoints import SaveSchedule
 from ftkit.core.notice import Act, Times, decide
 
 NOTICE_S, TICK_S = 120.0, 0.2
@@ -21,7 +21,7 @@ NOTICE_S, TICK_S = 120.0, 0.2
 @dataclass
 class Replica:
     noticed_at: float
-    schedule: Schedule
+    schedule: SaveSchedule
     is_leaving: bool = False
     has_asked: bool = False
 
@@ -37,7 +37,7 @@ class Result:
 def simulate(seed: int, step_s: float, whole_s: float, notices: list[float], interval_s: float) -> Result:
     """Run until the replicas with a notice have gone. A leaving one takes part in the next vote."""
     rng, result = random.Random(seed), Result()
-    members = [Replica(at, Schedule(0, interval_s, 0.0)) for at in notices]
+    members = [Replica(at, SaveSchedule(0, interval_s, 0.0)) for at in notices]
     for one in members:
         one.schedule.measure(whole_s / len(members), whole_s / len(members), len(members))
     now = busy_until = 0.0
@@ -85,8 +85,8 @@ def test_the_last_replica_has_saved_by_its_deadline() -> None:
     [
         (notice, "MARGIN", 0.8),
         (checkpoints, "_NOTICE", 0),
-        (Schedule, "hear_notice", lambda self, holds_back: setattr(self, "has_notice", True)),
-        (Schedule, "measure", lambda self, took_s, *_: setattr(self, "alone_s", took_s)),
+        (SaveSchedule, "hear_notice", lambda self, holds_back: setattr(self, "has_notice", True)),
+        (SaveSchedule, "measure", lambda self, took_s, *_: setattr(self, "alone_s", took_s)),
     ],
 )
 def test_the_simulation_finds_a_planted_bug(monkeypatch, owner: object, name: str, bug: object) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ftkit.core.delta import delta_between
-from ftkit.core.hang import Verdict
+from ftkit.core.hang import HangAction
 from ftkit.core.heal_plan import Plan
 from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Ticket, Version
 from tests.simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
@@ -257,19 +257,19 @@ class Checks:
         """Record that a training thread has stopped."""
         self.hung_at[process.incarnation] = self.job.world.now
 
-    def judged(self, trainer: Trainer, verdict: Verdict) -> None:
+    def judged(self, trainer: Trainer, verdict: HangAction) -> None:
         """I13: a keeper kills only a group that hangs, and excludes no group that is merely slow."""
         stuck = [process.hang for process in trainer.ranks if process.is_stuck]
         is_lasting = any(hang.seconds == math.inf for hang in stuck)
-        if verdict is not Verdict.IS_BACK and not is_lasting and self.job.only_hangs:
+        if verdict is not HangAction.IS_BACK and not is_lasting and self.job.only_hangs:
             raise Violation(
                 "I13", f"the keeper of {trainer.name}, which is healthy, decides to {verdict.value}"
             )
-        if verdict is Verdict.STAYS_HUNG and not stuck:
+        if verdict is HangAction.STAYS_HUNG and not stuck:
             raise Violation("I13", f"{trainer.name} is killed although it does not hang")
-        if verdict is Verdict.STAYS_HUNG:
+        if verdict is HangAction.STAYS_HUNG:
             self._kill_is_harmless(trainer, is_between_steps=any(hang.point == "loader" for hang in stuck))
-        if verdict is Verdict.HANGS and is_lasting:
+        if verdict is HangAction.HANGS and is_lasting:
             self.excluded_after.append(self.job.world.now - self.hung_at[trainer.incarnation])
 
     def is_excluded(self, trainer: Trainer) -> None:

@@ -17,11 +17,11 @@ from ftkit.config import Settings
 from ftkit.core.exits import Failure, Kind
 from ftkit.dashboard.account import account
 from ftkit.launcher.blame import symptom_of
-from ftkit.launcher.election import Roster
-from ftkit.launcher.messages import Action, Exit, Lost, Send, Start
-from ftkit.launcher.node import NodeMachine, Phase
-from ftkit.launcher.outcome import KeeperView, Stage
-from ftkit.launcher.restarts import Host
+from ftkit.launcher.election import NodeRoster
+from ftkit.launcher.messages import NodeAction, NodeExit, NodeLost, Send, Start
+from ftkit.launcher.node import NodeMachine, NodePhase
+from ftkit.launcher.outcome import KeeperView, ScriptStage
+from ftkit.launcher.restarts import NodeHost
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.telemetry.event_log import Event
 from tests.launcher.histories import BUG, DEVICE, VICTIM
@@ -101,7 +101,7 @@ class Machine:
             setup_timeout_s=40,
             exit_timeout_s=40,
         )
-        host, port = Host(self.name, f"{len(world.hosts):04}"), lambda: next(world.ports)
+        host, port = NodeHost(self.name, f"{len(world.hosts):04}"), lambda: next(world.ports)
         self.node = NodeMachine(
             spec, settings(), "a", host, world.now, uniform=world.random.random, new_port=port
         )
@@ -120,13 +120,13 @@ class Machine:
             if now >= rank.exit[0] and not rank.is_stuck:
                 self.ranks.pop(number).has_exited = True
                 node.attempt.rank_exited(number, *rank.exit[1:], now)
-        if node.phase is Phase.RUNNING and node.node == 0:
+        if node.phase is NodePhase.RUNNING and node.node == 0:
             node.attempt.hear_keeper(self.run.view, now)
         node.attempt.see_suspended([number for number, rank in self.ranks.items() if rank.is_suspended], now)
-        if node.phase is Phase.CHECKING:
+        if node.phase is NodePhase.CHECKING:
             node.checked(int(self.defect == "check"))
             self.world.failed_checks += [self.name] * (self.defect == "check")
-        node.election.see(self.world.roster(self), is_busy=node.phase is Phase.RUNNING)
+        node.election.see(self.world.roster(self), is_busy=node.phase is NodePhase.RUNNING)
         for effect in node.tick(now):
             self._apply(effect, now)
 
@@ -143,44 +143,44 @@ class Machine:
         for link in [*self.links]:
             link.silent_s = 0.0 if link.inbox else link.silent_s + TICK_S
             if link.silent_s > TTL_S:
-                link.inbox.append(Lost("silent"))
+                link.inbox.append(NodeLost("silent"))
             while link.inbox and link in self.links and self.world.random.random() < 0.9:
                 message = link.inbox.popleft()
                 self.is_open &= not isinstance(message, Start)
-                if isinstance(message, Lost):
+                if isinstance(message, NodeLost):
                     self._close(link)
                 node.receive(link.node, message, now)
 
     def _close(self, *links):
         for link in links:
             self.links.remove(link)
-            link.other.inbox.append(Lost("closed"))
+            link.other.inbox.append(NodeLost("closed"))
 
     def _apply(self, effect, now):
         world = self.world
         match effect:
             case str():
                 world.story.append(f"{now:7.1f} {self.name}: {effect}")
-            case Action.CONNECT | Action.DISCONNECT:
+            case NodeAction.CONNECT | NodeAction.DISCONNECT:
                 self._close(*self.links)
-                self.is_open = effect is Action.CONNECT
+                self.is_open = effect is NodeAction.CONNECT
             case Send():
                 for link in (link for link in self.links if effect.node in (None, link.node)):
                     link.other.inbox.append(effect.message)
-            case Action.SPAWN:
+            case NodeAction.SPAWN:
                 port = self.node.start.port
                 self.run = world.runs.setdefault(port, Run(f"run-{port}", world.saved))
                 require(not self.ranks, f"N1: {self.name} starts ranks beside its old ones")
                 self.ranks = {number: Rank(self) for number in self.node.ranks}
                 require(not self.ranks.keys() & self.run.ranks.keys(), "N1: two hosts run one rank")
                 self.run.ranks |= self.ranks
-            case Action.TERMINATE | Action.KILL:
+            case NodeAction.TERMINATE | NodeAction.KILL:
                 for rank in self.ranks.values():
-                    if now < rank.exit[0] and (effect is Action.KILL or not self.run.view.joined):
-                        rank.exit = now, -9 if effect is Action.KILL else -15, rank.exit[2]
+                    if now < rank.exit[0] and (effect is NodeAction.KILL or not self.run.view.joined):
+                        rank.exit = now, -9 if effect is NodeAction.KILL else -15, rank.exit[2]
             case Event():
                 world.log.append(msgspec.structs.replace(effect, time=effect.time + len(world.log) * 1e-6))
-            case Exit():
+            case NodeExit():
                 world.story.append(f"{now:7.1f} {self.name}: {effect}")
                 if effect.code != 76 and not self.defect and world.usable is None:
                     world.usable = [one for one in world.leases if not one.defect]
@@ -233,13 +233,13 @@ class World:
         for run in [*self.runs.values()][-2:]:
             if run.failed_at < math.inf:
                 self._keep(run)
-            elif len(run.ranks) == self.size * NPROC and run.view.stage is not Stage.AFTER:
+            elif len(run.ranks) == self.size * NPROC and run.view.stage is not ScriptStage.AFTER:
                 self._train(run)
 
     def roster(self, host):
         """Renew a host's lease, carry out its wish, and read the keys."""
         if self.now < self.outage_until:
-            return Roster(self.now, error="etcd is down")
+            return NodeRoster(self.now, error="etcd is down")
         self.leases = {one: until for one, until in self.leases.items() if until > self.now}
         self.places = {
             node: one
@@ -249,7 +249,7 @@ class World:
         self.leases[host] = self.now + TTL_S
         if (wanted := host.node.election.wanted) is not None:
             self.places.setdefault(wanted, host)
-        return Roster(
+        return NodeRoster(
             self.now,
             own=next((node for node, one in self.places.items() if one is host), None),
             first_host=self.places[0].name if 0 in self.places else None,
@@ -269,10 +269,10 @@ class World:
         if self._fail_lastingly(run) or run.age < 7:
             return
         run.step += 1
-        run.tell(stage=Stage.IN_JOB, trained=True, position=(0, min(run.step, LAST_STEP)))
+        run.tell(stage=ScriptStage.IN_JOB, trained=True, position=(0, min(run.step, LAST_STEP)))
         self.saved = run.step - run.step % SAVE_EVERY
         if run.step >= LAST_STEP:
-            run.tell(stage=Stage.AFTER, finished=True)
+            run.tell(stage=ScriptStage.AFTER, finished=True)
             self._record("finished", replica="a", incarnation=run.name, step=run.step)
             for rank in [*run.ranks.values()][self.cause == "endless exit" :]:
                 rank.exit = self.now, 0, ()
@@ -363,7 +363,7 @@ class World:
         what = failure.kind, failure.error, run.step
         repeats = self.last_exit[1] + 1 if what == self.last_exit[0] and failure.kind.blames_script else 0
         self.last_exit = what, repeats
-        run.tell(stage=Stage.AFTER, failure=failure, repeats=repeats)
+        run.tell(stage=ScriptStage.AFTER, failure=failure, repeats=repeats)
         self._record(
             "exit", replica="a", incarnation=run.name, host=failure.host, step=run.step, failure=failure
         )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.hang import HangDetector, Verdict
+from ftkit.core.hang import HangAction, HangDetector
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
 from ftkit.core.protocol import Protocol
 from ftkit.core.quorum import quorum_id
@@ -116,10 +116,10 @@ class Keeper:
         if verdict is not None:
             self.world.say(self.name, "keeper: %s", verdict.value)
             self.replica.job.checks.judged(trainer, verdict)
-        if verdict is Verdict.STAYS_HUNG:
+        if verdict is HangAction.STAYS_HUNG:
             self.replica.crash()
         elif verdict is not None:
-            self.hear(ev.Frozen(verdict is Verdict.HANGS, "hangs"))
+            self.hear(ev.Frozen(verdict is HangAction.HANGS, "hangs"))
 
     # -- etcd's side ------------------------------------------------------------------------------
 

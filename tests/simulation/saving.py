@@ -100,7 +100,7 @@ class SavingProcess(Process):
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
         super().__init__(trainer, place, version, state)
         self.directory: Directory = self.replica.job.directory
-        self.schedule = checkpoints.Schedule(EVERY, INTERVAL_S, self.world.now)
+        self.schedule = checkpoints.SaveSchedule(EVERY, INTERVAL_S, self.world.now)
         self._token = 0
         self._looks = self._saves = False
         self._tried = BROKEN

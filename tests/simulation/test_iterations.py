@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from ftkit.core.iteration import Iteration, Progress
+from ftkit.core.iteration import Iteration, IterationProgress
 from ftkit.core.script import Script
 from ftkit.core.triage import Action, Data, Measurement, Triage
 from ftkit.core.turns import Turns
@@ -22,7 +22,12 @@ def test_each_update_trains_on_each_batch_once_per_epoch(is_fresh):
     first, seen = random.Random(commit()).randrange(10**9) if is_fresh else 0, Counter()
     for seed in range(first, first + NUM_SEEDS):
         simulate(seed, seen)
-    assert seen.keys() >= {Progress.COMMITTED, Progress.SPOILED, Progress.FAILED, Action.SKIP}
+    assert seen.keys() >= {
+        IterationProgress.COMMITTED,
+        IterationProgress.SPOILED,
+        IterationProgress.FAILED,
+        Action.SKIP,
+    }
 
 
 def forgets_skips(ledger, is_kept, end=Ledger.end_iteration):

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from ftkit.core import checkpoints
-from ftkit.core.checkpoints import Schedule
+from ftkit.core.checkpoints import SaveSchedule
 from ftkit.core.rank import Rank
 from tests.simulation.run import draw_saved_end, draw_saving, run
 
@@ -29,7 +29,7 @@ def replace_in_request(patch, **changes):
 
 
 def a_joiner_does_not_learn_of_a_due_checkpoint(patch):
-    patch.setattr(Schedule, "met", lambda *_: None)
+    patch.setattr(SaveSchedule, "met", lambda *_: None)
 
 
 def the_first_writer_commits_without_proof(patch):

@@ -11,7 +11,7 @@ import pytest
 
 from ftkit.core import snapshots
 from ftkit.core.model import BROKEN, Version
-from ftkit.core.snapshots import Cycle, Found, Stage
+from ftkit.core.snapshots import Cycle, Found, SnapshotStage
 from tests.simulation.world import Violation
 
 INTERVAL_S = 3.0
@@ -45,7 +45,7 @@ class Group:
     def step(self):
         self.now += 1.0
         for rank, cycle in zip(self.ranks, self.cycles, strict=True):
-            if cycle.stage is Stage.DUE:
+            if cycle.stage is SnapshotStage.DUE:
                 cycle.begin(self.version, self.now + self.random.random())
                 disk, kept = self.disks[self.hosts[rank]], (cycle.complete, cycle.current)
                 disk -= {one for one in disk if one[0] not in kept}
@@ -61,11 +61,11 @@ class Group:
         ]
         reduced = [max(column) for column in zip(*ballots, strict=True)]
         (ended,) = {cycle.count(reduced, self.now, failed=any(self.failed)) for cycle in self.cycles}
-        if ended is Stage.WRITING:
+        if ended is SnapshotStage.WRITING:
             self.work = [
                 snapshots.copied_parts(self.hosts, r, are_copies=self.are_copies) for r in self.ranks
             ]
-        elif ended is Stage.COPYING:
+        elif ended is SnapshotStage.COPYING:
             self.safe = self.cycles[0].complete
 
     def crash(self):

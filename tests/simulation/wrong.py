@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ftkit.core.model import Version
-from ftkit.core.rank import Fault, Phase
+from ftkit.core.rank import GiveUpReason, Phase
 from ftkit.core.sequence import Predictor
 from ftkit.core.triage import FACTOR, Action, Data, Measurement, Triage
 from tests.simulation.trainer import COLLECTIVE_S, Process, Trainer
@@ -87,7 +87,9 @@ class WrongProcess(Process):
         rank.settle_dispute(self._reduced[3:])
         action, names, _ = self.triage.met(self._reduced[:3], rank.plan.sources)
         if names:
-            rank.dismiss(names, Fault.SICK if action is Action.EXCLUDE else Fault.FAILS, action.value)
+            rank.dismiss(
+                names, GiveUpReason.SICK if action is Action.EXCLUDE else GiveUpReason.FAILS, action.value
+            )
 
     def _give_up(self) -> None:
         rank, kind = self.rank, self.ailment.kind
@@ -204,5 +206,5 @@ class WrongProcess(Process):
             for name in sorted(set(reports) - set(names)):
                 self.world.after(0.0, job.replicas[name].crash)
         job.luck.hits += 1
-        self.rank.dismiss((), Fault.FAILS, action.value)
+        self.rank.dismiss((), GiveUpReason.FAILS, action.value)
         return False

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftkit.core.model import Policy, Quorum, QuorumMember, Record, Version
-from ftkit.dashboard.board import Board, Snapshot
+from ftkit.dashboard.board import Board, BoardView
 
 
 class Key(NamedTuple):
@@ -25,12 +25,12 @@ class Scene:
         self.revision = 10
         self.at = 1000.0
 
-    def list(self, values: dict[str, object], history: tuple[Key, ...] = ()) -> Snapshot:
+    def list(self, values: dict[str, object], history: tuple[Key, ...] = ()) -> BoardView:
         keys = [self.key(name, value) for name, value in values.items()]
         self.board.listed(keys, history, self.at)
         return self.look()
 
-    def put(self, name: str, value: object, created: int | None = None) -> Snapshot:
+    def put(self, name: str, value: object, created: int | None = None) -> BoardView:
         self.board.changed([self.key(name, value, created)], self.at)
         return self.look()
 
@@ -39,9 +39,9 @@ class Scene:
         raw = None if value is None else value if isinstance(value, bytes) else msgspec.json.encode(value)
         return Key(f"/ftkit/j/{name}", raw, self.revision, self.revision if created is None else created)
 
-    def look(self, later: float = 0.0) -> Snapshot:
+    def look(self, later: float = 0.0) -> BoardView:
         self.at += later
-        return self.board.snapshot(self.at, self.at + 4000.0)
+        return self.board.view(self.at, self.at + 4000.0)
 
 
 def record(name: str) -> Record:

@@ -1,8 +1,9 @@
-"""The files that may use torch's private interfaces."""
+"""The files that may use the private interfaces of torch and gRPC."""
 
 DEDICATED = {
     "algorithms/torch_inside.py",
     "checkpoint/torch_inside.py",
+    "etcd/grpc_inside.py",
     "groups/torch_inside.py",
     "groups/torch_nccl.py",
     "lab/bench/host_syncs.py",

@@ -32,4 +32,4 @@ def busy_job(*names):
 def every_metric(*names):
     scene = Scene()
     scene.list(busy_job(*names))
-    return exposition(scene.board.snapshot(1000.0, 5000.0, space=Space(100, 400)), "")[0]
+    return exposition(scene.board.view(1000.0, 5000.0, space=Space(100, 400)), "")[0]

@@ -7,14 +7,14 @@ import random
 import numpy as np
 import pytest
 
-from transport.joiner.ledger import Extent, Ledger
+from transport.joiner.ledger import Checklist, Extent
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_whatever_sources_do_each_byte_arrives_and_is_verified(seed: int) -> None:
     rng = random.Random(seed)
     chunk, size = 10, rng.randint(0, 400)
-    ledger = Ledger(size, chunk)
+    ledger = Checklist(size, chunk)
     count = -(-size // chunk)
     content, known, wrong = bytearray(size), set(), 0
     steps = 0
@@ -47,7 +47,7 @@ def test_whatever_sources_do_each_byte_arrives_and_is_verified(seed: int) -> Non
 
 
 def test_extents_end_at_chunk_boundaries_and_are_divided_among_workers() -> None:
-    ledger = Ledger(1000, 10)
+    ledger = Checklist(1000, 10)
     sizes = []
     while (extent := ledger.take("a", "a", 4)) is not None:
         assert extent.start % 10 == 0
@@ -57,7 +57,7 @@ def test_extents_end_at_chunk_boundaries_and_are_divided_among_workers() -> None
 
 
 def test_a_rejected_chunk_goes_to_another_source_if_there_is_one() -> None:
-    ledger = Ledger(10, 10)
+    ledger = Checklist(10, 10)
     ledger.expect(0, b"right")
     assert ledger.take("a", "ab", 2) is not None
     assert ledger.hashed(0, "a", b"wrong") is False
@@ -70,7 +70,7 @@ def test_a_rejected_chunk_goes_to_another_source_if_there_is_one() -> None:
 
 def test_only_allowed_chunks_are_handed_out_beginning_with_the_first_one_wanted() -> None:
     """Joiners start at different chunks, and a joiner with only some chunks is asked only for those."""
-    ledger = Ledger(100, 10, first=6)
+    ledger = Checklist(100, 10, first=6)
     some = np.zeros(10, np.bool_)
     some[[1, 2, 7, 9]] = True
     assert ledger.take("a", "a", 1, some) == Extent(70, 80)

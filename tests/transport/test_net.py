@@ -77,7 +77,7 @@ def test_the_server_learns_which_client_has_joined(echo: Echo) -> None:
 
 
 def test_a_wrong_token_is_rejected(echo: Echo) -> None:
-    with pytest.raises(net.Refused, match="token"):
+    with pytest.raises(net.HandshakeFailed, match="token"):
         connect(echo.port, b"guess")
     assert echo.works()
 
@@ -96,7 +96,7 @@ def test_a_server_that_does_not_know_the_token_learns_nothing() -> None:
 
     thread = threading.Thread(target=impostor)
     thread.start()
-    with pytest.raises(net.Refused, match="does not know the token"):
+    with pytest.raises(net.HandshakeFailed, match="does not know the token"):
         connect(server.getsockname()[1])
     thread.join()
     server.close()
@@ -198,7 +198,7 @@ def test_many_unauthenticated_clients_do_not_lock_out_a_valid_one(monkeypatch: p
 def test_a_frame_that_is_too_long_ends_the_connection(echo: Echo) -> None:
     """Even an authenticated peer may misbehave, and must not make the server exhaust the host's memory."""
     connection = connect(echo.port)
-    with pytest.raises(net.Refused, match="longer"):
+    with pytest.raises(net.HandshakeFailed, match="longer"):
         connection.send(b"x" * (net.MAX_FRAME + 1))
     connection.sock.sendall(struct.pack("!I", net.MAX_FRAME + 1))
     assert "announced" in echo.ends.get(timeout=5)

@@ -14,7 +14,7 @@ import torch
 from tests.timing import limit
 from tests.transport.proxy import hold
 from transport import HTTPTransport, Progress, TransportError
-from transport.joiner.swarm import MAX_SWARM, Peer, Swarm, neighbours
+from transport.joiner.swarm import MAX_SWARM, Swarm, SwarmPeer, neighbours
 
 Make = Callable[..., HTTPTransport]
 Wait = Callable[..., None]
@@ -28,11 +28,11 @@ def mask(count: int, *ranges: tuple[int, int]) -> Any:
     return result
 
 
-def peers(*turns: int, have: Any = None) -> list[Peer]:
-    return [Peer(turn, mask(40) if have is None else have, progress_at=0.0, good=True) for turn in turns]
+def peers(*turns: int, have: Any = None) -> list[SwarmPeer]:
+    return [SwarmPeer(turn, mask(40) if have is None else have, progress_at=0.0, good=True) for turn in turns]
 
 
-def wanted(swarm: Swarm, others: list[Peer], now: float = 0.0, chunk_s: float = 0.01) -> list[int]:
+def wanted(swarm: Swarm, others: list[SwarmPeer], now: float = 0.0, chunk_s: float = 0.01) -> list[int]:
     return np.flatnonzero(swarm.wanted(others, mask(40, (0, 40)), now, chunk_s)).tolist()
 
 

@@ -24,7 +24,7 @@ class NotPublished(Exception):
     """The source has not published any state at the moment."""
 
 
-class Busy(Lost):
+class SourceBusy(Lost):
     """The source has reached its limit of connections, and asks the client to try again."""
 
 
@@ -35,7 +35,7 @@ class OtherLayout(VersionMismatch):
     """
 
 
-TROUBLE: Final = (NotPublished, Lost, Garbled, SourceError, wire.Stalled)
+TROUBLE: Final = (NotPublished, Lost, Garbled, SourceError, wire.PeerStalled)
 """The exceptions that a request to a source can raise."""
 
 
@@ -65,7 +65,7 @@ def ask(
     if reply.status == 412:
         raise _other(detail)
     if reply.status == 503:
-        raise Busy("the source is busy")
+        raise SourceBusy("the source is busy")
     raise Garbled(f"the source responded with HTTP status {reply.status}")
 
 

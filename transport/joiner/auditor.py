@@ -13,7 +13,7 @@ from transport import wire
 from transport.errors import SourceError
 from transport.joiner.ask import NotPublished, ask_checksums
 from transport.joiner.context import FetchContext, Source
-from transport.joiner.ledger import Ledger
+from transport.joiner.ledger import Checklist
 from transport.joiner.link import Garbled, Link, Lost
 
 logger = logging.getLogger(__name__)
@@ -68,14 +68,14 @@ class Auditor:
                 return min(up, key=lambda s: (s.audit_failures, s is not context.reference, s.turn))
             context.wait()
 
-    def _get(self, link: Link, source: Source, ledger: Ledger, first: int, last: int) -> None:
+    def _get(self, link: Link, source: Source, ledger: Checklist, first: int, last: int) -> None:
         try:
             selection = self.context.selection
             query = self.context.route("hashes", f"first={first}&last={last}")
             if selection is not None:
                 query = f"rows?at={selection.spec(*ledger.bounds(first))}&digest=1"
             digests = ask_checksums(link, self.context.version, query, last - first)
-        except (NotPublished, Lost, Garbled, wire.Stalled) as error:
+        except (NotPublished, Lost, Garbled, wire.PeerStalled) as error:
             # The source's workers decide whether the source is dead.
             logger.info("source %s did not send checksums: %r", source.address, error)
             link.close()

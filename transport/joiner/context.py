@@ -15,14 +15,14 @@ from typing import Final, Protocol
 
 from transport.api import Progress
 from transport.errors import ChecksumError, SourceError
-from transport.joiner.ledger import Ledger, Mask
+from transport.joiner.ledger import Checklist, Mask
 from transport.joiner.link import Link
 from transport.joiner.reshard import Selection
-from transport.joiner.swarm import Peer, Swarm
+from transport.joiner.swarm import Swarm, SwarmPeer
 from transport.source.publication import Publication
 from transport.state.destination import Destination
 from transport.state.manifest import Manifest, checksum
-from transport.state.pieces import Part
+from transport.state.pieces import JoinedPieces
 from transport.threadpool import Task, ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class Source:
     bytes_received: int = 0
     busy_s: float = 0.0
     resume_at: float = 0.0
-    peer: Peer | None = None
+    peer: SwarmPeer | None = None
     """The download progress of a source that is itself still fetching the state.
 
     Such a source serves only the chunks that it has verified. The value is None for an ordinary source.
@@ -96,7 +96,7 @@ class Source:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class FetchSettings:
     """The settings of a fetch."""
 
     make_link: Callable[..., Link]
@@ -138,7 +138,7 @@ class Settings:
 class FetchContext:
     """The shared state of one fetch. Any thread may call its methods."""
 
-    def __init__(self, sources: Sequence[str], version: str, settings: Settings) -> None:
+    def __init__(self, sources: Sequence[str], version: str, settings: FetchSettings) -> None:
         self.version, self.settings = version, settings
         self.started = time.monotonic()
         self.deadline = self.started + settings.deadline_s
@@ -169,7 +169,7 @@ class FetchContext:
         """
         self.etag = ""
         """A hash of how the state's bytes are arranged. All sources must report the same hash."""
-        self.part: Part | None = None
+        self.part: JoinedPieces | None = None
         """The parts of the state that must be downloaded, if the local tensors already hold the rest."""
         self.reference: Source | None = None
         """The source that described the state to this process, by sending the manifest.
@@ -182,7 +182,7 @@ class FetchContext:
 
         This is used for resharding. None means that the whole state is downloaded.
         """
-        self.ledger: Ledger | None = None
+        self.ledger: Checklist | None = None
         self.hurry = False
         """True once any source has had a problem.
 
@@ -213,7 +213,7 @@ class FetchContext:
         self._tasks: list[Task] = []
 
     @property
-    def work(self) -> tuple[Manifest, Ledger, Destination]:
+    def work(self) -> tuple[Manifest, Checklist, Destination]:
         """Return the three objects that a download thread needs.
 
         The manifest describes the state. The ledger records which chunks are still missing. The destination

@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 
 from transport.api import Progress
 from transport.joiner.compare import compare_sources
-from transport.joiner.context import Settings
+from transport.joiner.context import FetchSettings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
 from transport.state.files import FileSink
@@ -87,7 +87,7 @@ def download(
     make_link = partial(Link, token=token, tls=client_ssl, stall_s=stall_s, hides_token=hides_token)
     compare_sources(sources, version, make_link, begun + deadline_s)
     with ThreadPool() as pool, ExitStack() as stack:
-        settings = Settings(
+        settings = FetchSettings(
             make_link=make_link,
             pool=pool,
             streams=streams,

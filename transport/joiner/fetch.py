@@ -34,20 +34,20 @@ from transport.errors import (
 )
 from transport.joiner.ask import TROUBLE
 from transport.joiner.auditor import Auditor
-from transport.joiner.context import FetchContext, Over, Settings, Source
-from transport.joiner.ledger import Ledger
-from transport.joiner.meter import Meter, summary
+from transport.joiner.context import FetchContext, FetchSettings, Over, Source
+from transport.joiner.ledger import Checklist
+from transport.joiner.meter import SourceMeter, summary
 from transport.joiner.present import Comparison
 from transport.joiner.reshard import Selection
 from transport.joiner.reuse import keep_intact
-from transport.joiner.swarm import Peer, Swarm, neighbours
+from transport.joiner.swarm import Swarm, SwarmPeer, neighbours
 from transport.joiner.worker import Worker
 from transport.source.memory import Memory
 from transport.source.publication import Publication
 from transport.state.destination import Destination
 from transport.state.index import Index
 from transport.state.manifest import HASH_BYTES, Manifest
-from transport.state.pieces import Part, Piece, pieces_of
+from transport.state.pieces import JoinedPieces, Piece, pieces_of
 
 logger = logging.getLogger(__name__)
 
@@ -88,7 +88,7 @@ class Fetch:
         sources: Sequence[str],
         version: str,
         into: object,
-        settings: Settings,
+        settings: FetchSettings,
         *,
         joiners: Sequence[str] = (),
         own: str = "",
@@ -107,7 +107,7 @@ class Fetch:
             sources, joiners = [*sources[turn:], *sources[:turn]], ()
         self._into, self._progress = into, settings.progress
         self._context = FetchContext(sources, version, settings)
-        self._meter = Meter(self._context)
+        self._meter = SourceMeter(self._context)
         self._report_at = 0.0
         self._joiners, self._own, self._serve = joiners, own, serve
 
@@ -144,7 +144,7 @@ class Fetch:
         present = self._compare(pieces, destination.memories(new=False))
         if sum(piece.nbytes for piece in compress(pieces, present)) < MIN_PRESENT * manifest.size:
             return False
-        part = Part(manifest, pieces, [not flag for flag in present])
+        part = JoinedPieces(manifest, pieces, [not flag for flag in present])
         self._receive_part(part, pieces, present, destination.memories(new=True))
         destination.accept_all()
         return True
@@ -159,7 +159,7 @@ class Fetch:
 
     def _receive_part(
         self,
-        part: Part,
+        part: JoinedPieces,
         pieces: list[Piece],
         present: list[bool],
         memories: Memories,
@@ -293,7 +293,7 @@ class Fetch:
         nothing = np.zeros(manifest.num_chunks, np.bool_)
         known = {source.address for source in context.sources}
         context.peers = [
-            Source(address, i, peer=Peer(i, nothing, now))
+            Source(address, i, peer=SwarmPeer(i, nothing, now))
             for i, address in enumerate(swarm)
             if i != turn and address not in known
         ]
@@ -396,8 +396,8 @@ class Fetch:
             self._progress(report)
 
 
-def _new_ledger(manifest: Manifest, first: int, *, verifies: bool) -> Ledger:
-    ledger = Ledger(manifest.size, manifest.chunk, first=first)
+def _new_ledger(manifest: Manifest, first: int, *, verifies: bool) -> Checklist:
+    ledger = Checklist(manifest.size, manifest.chunk, first=first)
     if manifest.hashes is not None or not verifies:
         table = bytes.fromhex(manifest.hashes or "") if verifies else b""
         for number in range(manifest.num_chunks):

@@ -35,7 +35,7 @@ class Extent:
     avoid: frozenset[str] = NOBODY
 
 
-class Ledger:
+class Checklist:
     """The checklist of a download, with one entry per fixed-size chunk of the state.
 
     It records whether each chunk is missing, has arrived, or is verified. Download threads take their next

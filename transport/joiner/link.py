@@ -115,7 +115,7 @@ class Link:
             self._go_on()
         except TimeoutError:
             self.close()
-            raise wire.Stalled from None
+            raise wire.PeerStalled from None
         except OSError as error:
             self.close()
             self._check()
@@ -175,7 +175,7 @@ class Link:
             data += piece[:n]
             self._check()
             if time.monotonic() >= deadline and b"\r\n\r\n" not in data:
-                raise wire.Stalled  # The source is sending the headers too slowly.
+                raise wire.PeerStalled  # The source is sending the headers too slowly.
         self._ahead = bytes(data[end + 4 :])
         try:
             first, headers = wire.parse_head(bytes(data[:end]))
@@ -203,8 +203,8 @@ class Link:
         """Read part of a response body into the buffers `views`, filling them in order.
 
         Return the number of bytes read, which is at least one. After `SLICE_S` seconds, the call may return
-        with the buffers only partly filled. Raise `wire.Stalled` if the source stays silent, and `Lost` if
-        the connection breaks.
+        with the buffers only partly filled. Raise `wire.PeerStalled` if the source stays silent, and `Lost`
+        if the connection breaks.
         """
         if self._ahead:
             taken = 0
@@ -227,7 +227,7 @@ class Link:
             except wire.TIMED_OUT:
                 self._check()
                 if time.monotonic() >= deadline:
-                    raise wire.Stalled from None
+                    raise wire.PeerStalled from None
                 continue
             except OSError as error:
                 self._check()

@@ -14,7 +14,7 @@ WINDOW_S: Final = 1.0
 """The number of seconds over which a source's transfer rate is averaged."""
 
 
-class Meter:
+class SourceMeter:
     """Measures how fast each source sends during one download.
 
     The rates are used for progress reports and for warnings about slow sources.

@@ -12,10 +12,10 @@ from dataclasses import replace
 import torch
 
 from transport.errors import SourceError
-from transport.joiner.context import Settings
+from transport.joiner.context import FetchSettings
 from transport.joiner.fetch import Fetch
 from transport.source.offer import OFFER
-from transport.state.pieces import Part, pieces_of
+from transport.state.pieces import JoinedPieces, pieces_of
 
 
 class OfferFetch(Fetch):
@@ -28,7 +28,7 @@ class OfferFetch(Fetch):
         self,
         source: str,
         into: Mapping[str, torch.Tensor],
-        settings: Settings,
+        settings: FetchSettings,
         *,
         before_write: Callable[[], None],
         unless: str,
@@ -73,7 +73,9 @@ class OfferFetch(Fetch):
                 if any(wanted):
                     self._before_write()
                 in_use = self._chosen is not None  # The caller fetches chosen pieces while it trains.
-                self._receive_part(Part(manifest, pieces, wanted), pieces, present, memories, in_use=in_use)
+                self._receive_part(
+                    JoinedPieces(manifest, pieces, wanted), pieces, present, memories, in_use=in_use
+                )
         finally:
             self.end()
         return manifest.etag, names

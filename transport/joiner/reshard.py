@@ -32,7 +32,7 @@ from transport.state.manifest import (
     locate,
 )
 from transport.state.match import Target, match
-from transport.state.pieces import Part, Piece
+from transport.state.pieces import JoinedPieces, Piece
 from transport.state.tree import unflatten
 
 PIECE: Final = 8 << 20
@@ -65,7 +65,7 @@ class Selection:
         """Return the location in the source's data of `piece`, a byte range of one selected tensor slice."""
         return self.items[piece.block].part(piece.low, piece.high)
 
-    def narrow(self, part: Part) -> Selection:
+    def narrow(self, part: JoinedPieces) -> Selection:
         """Return a smaller selection that contains only the given pieces.
 
         The result has no destination tensors, so the caller must provide the memory for those pieces.

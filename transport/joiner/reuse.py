@@ -10,7 +10,7 @@ import logging
 import time
 
 from transport.joiner.context import FetchContext
-from transport.joiner.ledger import Ledger
+from transport.joiner.ledger import Checklist
 from transport.state.manifest import checksum
 
 logger = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ def keep_intact(context: FetchContext, arrived: int) -> None:
     )
 
 
-def _expected(context: FetchContext, ledger: Ledger, number: int) -> bytes | None:
+def _expected(context: FetchContext, ledger: Checklist, number: int) -> bytes | None:
     """Wait for a chunk's expected checksum. Return None if it does not arrive in time."""
     late = time.monotonic() + context.settings.stall_s
     with context.changed:

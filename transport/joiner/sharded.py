@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from transport.api import Progress
 from transport.errors import VersionMismatch
-from transport.joiner.context import Settings
+from transport.joiner.context import FetchSettings
 from transport.joiner.fetch import Fetch
 from transport.joiner.reshard import Resharding, Selection
 from transport.state.destination import Destination
@@ -27,7 +27,13 @@ class ShardedFetch:
     """One fetch from several shards. Call `run` once; any other thread may call `abort`."""
 
     def __init__(
-        self, shards: Sequence[Sequence[str]], version: str, into: object, settings: Settings, *, prefer: int
+        self,
+        shards: Sequence[Sequence[str]],
+        version: str,
+        into: object,
+        settings: FetchSettings,
+        *,
+        prefer: int,
     ) -> None:
         if not shards:
             raise ValueError("a fetch needs at least one shard")

@@ -38,7 +38,7 @@ load on the sources.
 
 
 @dataclass(slots=True)
-class Peer:
+class SwarmPeer:
     """The known status of another process that is fetching the same state (a joiner)."""
 
     turn: int
@@ -91,7 +91,7 @@ class Swarm:
         """Return the index of the first chunk that this process is assigned to get from the sources."""
         return self.turn * self.num_chunks // self.num_joiners
 
-    def wanted(self, peers: Sequence[Peer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
+    def wanted(self, peers: Sequence[SwarmPeer], open_chunks: Mask, now: float, chunk_s: float) -> Mask:
         """Return the chunks that this process should download from the original sources.
 
         The downloading processes divide the chunks among themselves. This process takes the chunks that are
@@ -113,7 +113,7 @@ class Swarm:
         return open_chunks & self._assign(turns)[turns.index(self.turn)] & ~here
 
     @staticmethod
-    def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
+    def _slow(peer: SwarmPeer, open_chunks: Mask, chunk_s: float) -> bool:
         """Return whether `peer`, another downloading process, is too slow to download from.
 
         `open_chunks` marks the chunks that are still needed, and `peer` has some of them. `peer` is too slow
@@ -122,7 +122,7 @@ class Swarm:
         count = int((peer.have & open_chunks).sum())
         return bool(chunk_s) and count * peer.chunk_s > SLOWER * count * chunk_s + PATIENCE_S
 
-    def _hopeful(self, peer: Peer, now: float, chunk_s: float) -> bool:
+    def _hopeful(self, peer: SwarmPeer, now: float, chunk_s: float) -> bool:
         """Return whether `peer`, another downloading process, will probably have its assigned chunks soon.
 
         If so, this process waits and gets those chunks from `peer`. Otherwise those chunks are reassigned to

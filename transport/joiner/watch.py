@@ -16,7 +16,7 @@ PROBE_S: Final = 0.5
 """The seconds without a message after which the source is asked whether it is still there."""
 
 
-class Watch:
+class SourceWatch:
     """The joiner's view of the source during one transfer. `link` is the connection of the request."""
 
     def __init__(self, context: FetchContext, source: Source, link: Link) -> None:
@@ -46,7 +46,7 @@ class Watch:
         link = context.new_link(source)
         try:
             link.request("HEAD", "/", {})
-        except wire.Stalled:
+        except wire.PeerStalled:
             silence = f"was silent for {context.settings.stall_s:g} s"
             source.audit_failures += 1  # Another source must supply the checksums.
             context.note(source, silence, context.settings.stall_s)

@@ -15,13 +15,13 @@ import numpy as np
 
 from transport import wire
 from transport.errors import MalformedState, ProtocolError, SourceError, TokenRefused, VersionMismatch
-from transport.joiner.ask import SMALL_BODY, Busy, NotPublished, OtherLayout, ask, checked_body
+from transport.joiner.ask import SMALL_BODY, NotPublished, OtherLayout, SourceBusy, ask, checked_body
 from transport.joiner.context import NOT_ASKED, FetchContext, Source
 from transport.joiner.ledger import Extent
 from transport.joiner.link import Garbled, Link, Lost
 from transport.joiner.paced import PacedReceiver
 from transport.joiner.receive import Overdue, Receiver
-from transport.joiner.swarm import Peer
+from transport.joiner.swarm import SwarmPeer
 from transport.state.manifest import MAX_MANIFEST, Manifest, parse
 
 POLL_S: Final = 2.0
@@ -106,13 +106,13 @@ class Worker:
             return
         except Overdue:
             context.note(source, "was too slow to send the requested data", MAX_PAUSE_S)
-        except wire.Stalled:
+        except wire.PeerStalled:
             source.total_stalls += 1
             source.num_stalls += self._is_new_failure()
             context.note(
                 source, f"was silent for {context.settings.stall_s:g} s", self._pause_s(source.num_stalls)
             )
-        except Busy:
+        except SourceBusy:
             context.note(source, "is busy")
             context.pause(BUSY_S)  # The connections that the source has admitted continue.
         except Lost as error:
@@ -234,7 +234,7 @@ class Worker:
         for _ in range(wanted - 1):
             self.context.start_thread(Worker(self.context, self.source, first=False).run)
 
-    def _watch(self, link: Link, peer: Peer) -> None:
+    def _watch(self, link: Link, peer: SwarmPeer) -> None:
         """Ask another process that is downloading the same state which chunks it has so far.
 
         This thread only keeps that information current. It starts a second thread to download the chunks.

@@ -20,7 +20,7 @@ from typing import Final
 
 from transport import near, net, wire
 from transport.source.memory import Memory, Withdrawn
-from transport.source.publication import Board, Content, Publication
+from transport.source.publication import Content, Publication, Publications
 from transport.source.routes import (
     CHALLENGE,
     PROOF,
@@ -71,7 +71,7 @@ class Limits:
 class Service:
     """The settings and state that all connections of one server share."""
 
-    board: Board
+    board: Publications
     token: Callable[[], str]
     limits: Limits
     tls: ssl.SSLContext | None
@@ -83,7 +83,7 @@ class Service:
     """A function that returns this source's answer to a client's challenge."""
 
 
-class Connection:
+class ServedConnection:
     """An accepted connection. Call `run` on a separate thread to serve it."""
 
     def __init__(self, service: Service, sock: socket.socket) -> None:
@@ -135,7 +135,7 @@ class Connection:
                 secure.settimeout(None)
             while self._serve_one():
                 pass
-        except (OSError, wire.Stalled, ValueError) as err:
+        except (OSError, wire.PeerStalled, ValueError) as err:
             logger.debug("a client connection closed: %r", err)
         except Exception:
             logger.exception("the state server failed to answer a request")

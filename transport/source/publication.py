@@ -26,7 +26,7 @@ from transport.free_memory import available_memory
 from transport.source.memory import Memory, Withdrawn, copy_of
 from transport.source.visits import Mask, Visits
 from transport.state.manifest import Manifest, checksum, dump
-from transport.state.pieces import Part, Piece, parse_choice, pieces_of
+from transport.state.pieces import JoinedPieces, Piece, parse_choice, pieces_of
 from transport.state.sums import device_sums
 
 logger = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ class Publication:
         self._hashes: list[bytes | None] = [None] * manifest.num_chunks
         self._manifests: dict[bool, bytes] = {}
         self._piece_hashes: dict[Piece, bytes] = {}
-        self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
+        self._parts: dict[str, tuple[JoinedPieces, list[bytes | None]]] = {}
         """The subsets of the state that clients have requested, each with the checksums of its chunks."""
 
     @cached_property
@@ -131,7 +131,7 @@ class Publication:
             if choice not in self._parts:
                 if len(self._parts) == MAX_PARTS:
                     self._parts.clear()
-                part = Part(self.manifest, self.pieces, parse_choice(choice, len(self.pieces)))
+                part = JoinedPieces(self.manifest, self.pieces, parse_choice(choice, len(self.pieces)))
                 self._parts[choice] = part, [None] * part.manifest.num_chunks
             return ServedPart(self, *self._parts[choice])
 
@@ -292,7 +292,7 @@ class ServedPart:
     withdrawing the state also withdraws this part.
     """
 
-    def __init__(self, publication: Publication, part: Part, hashes: list[bytes | None]) -> None:
+    def __init__(self, publication: Publication, part: JoinedPieces, hashes: list[bytes | None]) -> None:
         self._publication, self._part, self._hashes = publication, part, hashes
         self.manifest, self.version, self.sender = part.manifest, publication.version, publication.sender
 
@@ -335,7 +335,7 @@ def _hashes(content: Content, remembered: list[bytes | None], chunks: range, mem
     return b"".join(result)
 
 
-class Board:
+class Publications:
     """The registry of the state versions that this process serves.
 
     Request handlers use the registry to find a version or to wait for one.

@@ -37,7 +37,7 @@ from urllib.parse import parse_qs, quote, unquote, urlsplit
 import xxhash
 
 from transport.source import rows
-from transport.source.publication import Board, Content, Publication
+from transport.source.publication import Content, Publication, Publications
 from transport.source.visits import FETCH, HAVE
 from transport.state.dense import dense_size, is_dense
 from transport.state.encoded import file_header
@@ -162,7 +162,7 @@ def error(status: int, message: str, *, close: bool = False, **extra: str | None
     return Response(status, {"Content-Type": "application/json"}, body, close=close)
 
 
-def respond(request: Request, token: str, board: Board) -> Response:
+def respond(request: Request, token: str, board: Publications) -> Response:
     """Return the response to a request. Raise `Withdrawn` if the state is withdrawn in the meantime."""
     if not authorized(request, token):
         return error(401, "the token is missing or wrong", close=True)

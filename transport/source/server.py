@@ -15,7 +15,7 @@ import time
 from functools import partial
 
 from transport import net
-from transport.source.connection import Connection, Service
+from transport.source.connection import ServedConnection, Service
 from transport.threadpool import ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -23,13 +23,13 @@ logger = logging.getLogger(__name__)
 _FULL_S = 0.005
 
 
-class Server:
+class SourceServer:
     """A server that listens on one address from its construction until `close`."""
 
     def __init__(self, service: Service, pool: ThreadPool, *, bind: str, port: int) -> None:
         self._service, self._limits, self._pool = service, service.limits, pool
         self._lock = threading.Lock()
-        self._connections: set[Connection] = set()
+        self._connections: set[ServedConnection] = set()
         self._closed = False
         self._listener = net.listen(bind, port)
         self.port: int = self._listener.getsockname()[1]
@@ -65,7 +65,7 @@ class Server:
                 self._admit(sock)
 
     def _admit(self, sock: socket.socket) -> None:
-        connection = Connection(self._service, sock)
+        connection = ServedConnection(self._service, sock)
         with self._lock:
             if self._closed:
                 sock.close()
@@ -87,12 +87,12 @@ class Server:
             self._forget(connection)
             sock.close()
 
-    def _serve(self, connection: Connection) -> None:
+    def _serve(self, connection: ServedConnection) -> None:
         try:
             connection.run()
         finally:
             self._forget(connection)
 
-    def _forget(self, connection: Connection) -> None:
+    def _forget(self, connection: ServedConnection) -> None:
         with self._lock:
             self._connections.discard(connection)

@@ -7,7 +7,8 @@ even if the other tensors in the chunk are frozen.
 A piece always lies within one block of memory, which is usually one tensor. A block that fits into a chunk is
 a single piece. A larger block is split into pieces of at most the chunk size.
 
-A `Part` is a selection of pieces. It is sent as if it were a complete state. This module uses no sockets.
+`JoinedPieces` is a selection of pieces. It is sent as if it were a complete state. This module uses no
+sockets.
 """
 
 from __future__ import annotations
@@ -83,10 +84,10 @@ def parse_choice(text: str, count: int) -> list[bool]:
     return chosen
 
 
-class Part:
+class JoinedPieces:
     """The selected pieces of a state, joined into one sequence of bytes.
 
-    The sender and the receiver each build a `Part` from the same selection. They therefore agree on the
+    The sender and the receiver each build `JoinedPieces` from the same selection. They therefore agree on the
     position of every piece.
     """
 

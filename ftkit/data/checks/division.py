@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 from ftkit.data import ranks, sharding
 from ftkit.data.checks import probe, replicas
 from ftkit.data.checks.undo import can_repeat
-from ftkit.data.checks.verdict import Kind, Reading, Verdict, judge, judge_once
+from ftkit.data.checks.verdict import DataKind, DataVerdict, Reading, judge, judge_once
 from ftkit.data.indexed import IndexedEpoch, has_order
 from ftkit.data.lanes.source import laned_loader
 from ftkit.data.positions import parts_of
@@ -64,9 +64,9 @@ class Division:
         self._is_plain = is_plain
         self.is_split = is_split
         self.num_ranks = num_ranks
-        self.verdict: Verdict | None = Verdict(Kind.COMMON, "")
+        self.verdict: DataVerdict | None = DataVerdict(DataKind.COMMON, "")
         """The result, or None if it needs the first batches."""
-        self._of_inner: Verdict | None = None
+        self._of_inner: DataVerdict | None = None
         """The verdict on the loader inside a wrapper, which may still divide that loader's common data."""
         parts = parts_of(loader, in_workers=True)
         self.is_ours = laned_loader(loader) is not None or any(map(library_of, parts))
@@ -75,19 +75,21 @@ class Division:
         self.compares = self.num_ranks > 1 and self.may_measure
         """Whether the ranks could have shares that the script has not declared."""
         if declared:
-            self.verdict = Verdict(Kind.SHARES, "divided=True")
+            self.verdict = DataVerdict(DataKind.SHARES, "divided=True")
         elif self.compares and not is_split:
             self.verdict = None
 
     @property
     def has_shares(self) -> bool:
         """Whether each rank trains on all batches of its own loader."""
-        return self.verdict is not None and self.verdict.kind is Kind.SHARES
+        return self.verdict is not None and self.verdict.kind is DataKind.SHARES
 
     def adopt(self, *, is_common: bool, has_shares: bool) -> None:
         """Take the verdict of a peer or a checkpoint, unless this group has its own."""
         if self.verdict is None and (is_common or has_shares):
-            self.verdict = Verdict(Kind.COMMON if is_common else Kind.SHARES, "as at the checkpoint")
+            self.verdict = DataVerdict(
+                DataKind.COMMON if is_common else DataKind.SHARES, "as at the checkpoint"
+            )
 
     def gather(self, own: T, kind: type[T]) -> list[T]:
         """Return the values of the group's ranks, without the further ranks of tensor parallelism."""
@@ -98,7 +100,7 @@ class Division:
         """Compare the ranks' loaders, unless the verdict is known. All ranks must call this together."""
         self.verdict = self.verdict or self._measure()
 
-    def _measure(self) -> Verdict | None:
+    def _measure(self) -> DataVerdict | None:
         loader, sharder = self.loader, sharding.sharder_of(self.loader)
         if has_order(loader):
             if sharder is None or sharding.world_size_of(sharder) < self.num_ranks:
@@ -106,19 +108,19 @@ class Division:
             spans_replicas = sharding.world_size_of(sharder) > self.num_ranks
             if spans_replicas or ranks.is_strided(sharding.samplers_of(loader)[0], sharder):
                 self.compares = False
-                return Verdict(Kind.COMMON, "")
+                return DataVerdict(DataKind.COMMON, "")
             return self._judge(
                 loader, sharder, loads=False
             )  # A subclass may have chosen its indices already.
         inner = unwrapped(loader)
         verdict = self._judge(inner, None)
         is_wrapped = inner is not loader or sharding.has_indices(loader)
-        if verdict and verdict.kind is Kind.COMMON and is_wrapped and self._is_plain:
+        if verdict and verdict.kind is DataKind.COMMON and is_wrapped and self._is_plain:
             self._of_inner = verdict
             return None
         return verdict
 
-    def _judge(self, loader: Any, sharder: Any, *, loads: bool = True) -> Verdict | None:
+    def _judge(self, loader: Any, sharder: Any, *, loads: bool = True) -> DataVerdict | None:
         """Compare the ranks' loaders, apart from the work of `sharder`, which ftkit runs for all ranks."""
 
         def read(is_seeded: bool) -> list[Reading]:
@@ -129,11 +131,13 @@ class Division:
         verdict = judge(read) if all(self.gather(can_repeat(loader), bool)) else None
         return verdict if self._is_plain or self.is_split else self._settled(verdict)
 
-    def _settled(self, verdict: Verdict | None) -> Verdict:
+    def _settled(self, verdict: DataVerdict | None) -> DataVerdict:
         """Resolve an open verdict where a script cannot declare one. One group then behaves as DDP does."""
-        if verdict is not None and verdict.kind is not Kind.UNKNOWN:
+        if verdict is not None and verdict.kind is not DataKind.UNKNOWN:
             return verdict
-        return Verdict(Kind.SHARES if self._manager.planned_replicas() == 1 else Kind.COMMON, "as under DDP")
+        return DataVerdict(
+            DataKind.SHARES if self._manager.planned_replicas() == 1 else DataKind.COMMON, "as under DDP"
+        )
 
     def judge_first(self, epoch: IndexedEpoch | StreamedEpoch, first: int) -> None:
         """Compare the batches from the position `first` on, if the ranks have agreed on their seeds."""
@@ -145,7 +149,7 @@ class Division:
             for at in positions
         ]
         verdict = judge_once(self.gather(Reading(probe.fields_of(batches or ["empty"])), Reading))
-        if self._of_inner and verdict.kind is not Kind.SHARES:
+        if self._of_inner and verdict.kind is not DataKind.SHARES:
             verdict = self._of_inner
         elif isinstance(epoch, StreamedEpoch):
             states = Randomness(()).get()  # These are still the rank's own, because the stream uses a copy.
@@ -154,7 +158,7 @@ class Division:
             verdict = verdict._replace(may_differ=len(seeds) > 1)
         self.verdict = verdict
 
-    def judge_split(self) -> Verdict | None:
+    def judge_split(self) -> DataVerdict | None:
         """Compare the ranks' loaders although a framework divides them anyway. The verdict stays common."""
         may_judge = self.is_split and has_order(self.loader)
         return self._judge(self.loader, sharding.sharder_of(self.loader)) if may_judge else None

@@ -18,7 +18,7 @@ from ftkit.data.checks import probe, replicas
 from ftkit.data.checks.division import Division, unwrapped
 from ftkit.data.checks.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
 from ftkit.data.checks.undo import can_repeat
-from ftkit.data.checks.verdict import Kind, Reading, are_alike, judge
+from ftkit.data.checks.verdict import DataKind, Reading, are_alike, judge
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import batch_size_of, has_order
 from ftkit.data.proxy import length_of
@@ -101,11 +101,11 @@ class DivisionPolicy:
     def check(self) -> None:
         """Raise `ConfigError` unless the job can train on each sample once. A step is drawing its batches."""
         verdict = self._division.verdict
-        if verdict is None or verdict.kind is Kind.COMMON:
+        if verdict is None or verdict.kind is DataKind.COMMON:
             return
         is_joining = len(self._runtime.step_members()) > 1 and not self._dealer.has_committed
         causes = (
-            (verdict.kind is Kind.UNKNOWN, _UNDECIDED),
+            (verdict.kind is DataKind.UNKNOWN, _UNDECIDED),
             (is_joining or self._manager.planned_replicas() > 1, _NEEDS_ONE_GROUP),
             (self._has_early_length, _WRONG_LENGTH),
         )
@@ -153,7 +153,7 @@ class DivisionPolicy:
     def announce(self, num_steps: Callable[[], int], *, is_dealt: bool) -> None:
         """Say who divides the data, after this process's first step on it."""
         verdict, num_ranks = self._division.verdict, self._division.num_ranks
-        if verdict and verdict.kind is Kind.SHARES:
+        if verdict and verdict.kind is DataKind.SHARES:
             who = f"the script divides {self._label} among {num_ranks} rank(s) ({verdict.evidence})"
         elif is_dealt:
             who = f"ftkit divides {self._label} among {self._manager.planned_replicas() * num_ranks} rank(s)"
@@ -170,7 +170,7 @@ class DivisionPolicy:
         if self._compares and not self._has_checked_split:
             self._has_checked_split = True
             verdict = self._division.judge_split()
-            if verdict and verdict.kind is Kind.SHARES:
+            if verdict and verdict.kind is DataKind.SHARES:
                 self._suspect(verdict.evidence)
 
     def _suspect(self, evidence: str) -> None:
@@ -221,7 +221,7 @@ def refuse_shares(manager: Manager, loader: Any, *, in_group: bool) -> None:
                 exchange, probe.read_dataset(loader, is_seeded=is_seeded), Reading
             )
         )
-        if verdict and verdict.kind is Kind.SHARES:
+        if verdict and verdict.kind is DataKind.SHARES:
             raise ConfigError(_NEEDS_ALL.format(dataset=name, evidence=verdict.evidence))
     elif replicas.have_shares(manager, loader, f"their {name}"):
         raise ConfigError(_NEEDS_ALL.format(dataset=name, evidence=replicas.EVIDENCE))

@@ -22,7 +22,7 @@ from ftkit.data import sharding
 from ftkit.data.checks import probe
 from ftkit.data.checks.columns import samples_at
 from ftkit.data.checks.undo import can_repeat
-from ftkit.data.checks.verdict import Kind, Reading, judge_replicas
+from ftkit.data.checks.verdict import DataKind, Reading, judge_replicas
 from ftkit.data.proxy import length_of
 from ftkit.data.walk import walk
 from ftkit.manager import Manager, loader_interface
@@ -59,15 +59,15 @@ def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: boo
         is_indexed or not orders_differ
     ):
         return False
-    kind, number = Kind.UNKNOWN, max(manager.planned_replicas(), len(manager.members()))
+    kind, number = DataKind.UNKNOWN, max(manager.planned_replicas(), len(manager.members()))
     if all(of_all(is_indexed or can_repeat(loader), bool)):
         read = probe.read_dataset if is_indexed else probe.read
         kind = judge_replicas(*(of_all(read(loader, is_seeded=True), Reading) for _ in range(2)))
     if len({*of_all(torch.initial_seed(), int)}) > 1 and all(of_all(_may_be_drawn(loader), bool)):
-        kind = Kind.UNKNOWN if kind is Kind.SHARES else kind
-    if kind is Kind.UNKNOWN and not manager.settings.group_rank:
+        kind = DataKind.UNKNOWN if kind is DataKind.SHARES else kind
+    if kind is DataKind.UNKNOWN and not manager.settings.group_rank:
         logger.warning(_MAY_BE_DIVIDED, label, number)
-    return kind is Kind.SHARES
+    return kind is DataKind.SHARES
 
 
 def _outline(dataset: Any) -> str:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 
-class Kind(Enum):
+class DataKind(Enum):
     """What the ranks of a group read."""
 
     COMMON = "common"
@@ -21,10 +21,10 @@ class Kind(Enum):
     UNKNOWN = "unknown"
 
 
-class Verdict(NamedTuple):
+class DataVerdict(NamedTuple):
     """A kind of data with its evidence."""
 
-    kind: Kind
+    kind: DataKind
     evidence: str
     may_differ: bool = False
     """Whether the ranks' own seeds may choose other samples of the common data, and not only their order."""
@@ -51,7 +51,7 @@ class Reading(msgspec.Struct, frozen=True):
 _SAME = "the ranks read the same batches"
 
 
-def judge(read: Callable[[bool], Sequence[Reading]]) -> Verdict | None:
+def judge(read: Callable[[bool], Sequence[Reading]]) -> DataVerdict | None:
     """Return the verdict on a loader that can be read repeatedly, or None if it cannot be read yet.
 
     `read` returns a new reading of each rank. Its argument says whether the ranks use equal seeds for it.
@@ -60,29 +60,33 @@ def judge(read: Callable[[bool], Sequence[Reading]]) -> Verdict | None:
     if any(one.has_failed for one in own):
         return None
     if len({one.length for one in own}) > 1:
-        return Verdict(Kind.SHARES, "the ranks' loaders have different lengths")
+        return DataVerdict(DataKind.SHARES, "the ranks' loaders have different lengths")
     if own[0].fields and all(one == own[0] for one in own):
-        return Verdict(Kind.COMMON, _SAME)
+        return DataVerdict(DataKind.COMMON, _SAME)
     seeded = read(True)
     if len({one.order for one in seeded}) > 1:
         if seeded[0].num_needed == 1:
-            return Verdict(
-                Kind.UNKNOWN, "each rank's sampler is as long as the dataset, but their orders differ"
+            return DataVerdict(
+                DataKind.UNKNOWN, "each rank's sampler is as long as the dataset, but their orders differ"
             )
-        return Verdict(Kind.SHARES, "the ranks' samplers yield different indices")
+        return DataVerdict(DataKind.SHARES, "the ranks' samplers yield different indices")
     if not all(one.fields for one in seeded):
         causes = (f"loading its batches has raised {one.error}" for one in seeded if one.error)
-        return Verdict(Kind.UNKNOWN, next(causes, "no values of its batches could be loaded and compared"))
+        return DataVerdict(
+            DataKind.UNKNOWN, next(causes, "no values of its batches could be loaded and compared")
+        )
     if any(one.fields != seeded[0].fields for one in seeded):
         verdict = _judge_samples(seeded, read(True))
-        if verdict.kind is not Kind.COMMON:
+        if verdict.kind is not DataKind.COMMON:
             return verdict
     if not own[0].order:
-        return Verdict(Kind.COMMON, _SAME, may_differ=not _agreeing(own))
+        return DataVerdict(DataKind.COMMON, _SAME, may_differ=not _agreeing(own))
     may_differ = any(len(one.lowest & own[0].lowest) < 0.8 * len(one.lowest) for one in own)
     if may_differ and own[0].num_needed == len(own):
-        return Verdict(Kind.UNKNOWN, "each rank's sampler draws a part of the dataset with its own seed")
-    return Verdict(Kind.COMMON, _SAME, may_differ)
+        return DataVerdict(
+            DataKind.UNKNOWN, "each rank's sampler draws a part of the dataset with its own seed"
+        )
+    return DataVerdict(DataKind.COMMON, _SAME, may_differ)
 
 
 def _agreeing(readings: Sequence[Reading]) -> list[str]:
@@ -91,7 +95,7 @@ def _agreeing(readings: Sequence[Reading]) -> list[str]:
     return [name for name, rows in varying.items() if all(one.fields.get(name) == rows for one in readings)]
 
 
-def _judge_samples(first: Sequence[Reading], second: Sequence[Reading]) -> Verdict:
+def _judge_samples(first: Sequence[Reading], second: Sequence[Reading]) -> DataVerdict:
     """Compare the fields that each rank has read twice alike. The others are random, and prove nothing."""
     differing = [
         name
@@ -101,36 +105,40 @@ def _judge_samples(first: Sequence[Reading], second: Sequence[Reading]) -> Verdi
     ]
     agreeing = _agreeing(first)
     if differing and agreeing:
-        return Verdict(Kind.UNKNOWN, f"the ranks agree in {agreeing[0]}, but differ in {differing[0]}")
+        return DataVerdict(
+            DataKind.UNKNOWN, f"the ranks agree in {agreeing[0]}, but differ in {differing[0]}"
+        )
     if differing:
-        return Verdict(Kind.SHARES, "the ranks read different samples")
+        return DataVerdict(DataKind.SHARES, "the ranks read different samples")
     if agreeing:
-        return Verdict(Kind.COMMON, _SAME)
-    return Verdict(Kind.UNKNOWN, "it yields other batches whenever it is read, even with the same seeds")
+        return DataVerdict(DataKind.COMMON, _SAME)
+    return DataVerdict(
+        DataKind.UNKNOWN, "it yields other batches whenever it is read, even with the same seeds"
+    )
 
 
-def judge_once(readings: Sequence[Reading]) -> Verdict:
+def judge_once(readings: Sequence[Reading]) -> DataVerdict:
     """Return the verdict on the first batches of an iterator, which the ranks have read with equal seeds."""
     first = readings[0].fields
     others = [one.fields for one in readings if one.fields != first]
     if not first:
-        return Verdict(Kind.UNKNOWN, "no values of its batches can be compared")
+        return DataVerdict(DataKind.UNKNOWN, "no values of its batches can be compared")
     if not others:
-        return Verdict(Kind.COMMON, _SAME)
+        return DataVerdict(DataKind.COMMON, _SAME)
     if agreeing := _agreeing(readings):
-        return Verdict(Kind.UNKNOWN, f"the ranks agree in {agreeing[0]}, but differ in other fields")
+        return DataVerdict(DataKind.UNKNOWN, f"the ranks agree in {agreeing[0]}, but differ in other fields")
     if all(any(set(rows).isdisjoint(one.get(name, ())) for name, rows in first.items()) for one in others):
-        return Verdict(Kind.SHARES, "the ranks' first batches have no sample in common")
-    return Verdict(Kind.UNKNOWN, "the ranks' first batches differ, but have some samples in common")
+        return DataVerdict(DataKind.SHARES, "the ranks' first batches have no sample in common")
+    return DataVerdict(DataKind.UNKNOWN, "the ranks' first batches differ, but have some samples in common")
 
 
-def judge_replicas(first: Sequence[Reading], second: Sequence[Reading]) -> Kind:
+def judge_replicas(first: Sequence[Reading], second: Sequence[Reading]) -> DataKind:
     """Judge two readings with equal seeds. Shares have no sample in common, unlike a damaged copy."""
     kind = judge_once(first).kind
-    if kind is Kind.COMMON or len(first) != len(second):  # A step that has failed compares again.
-        return Kind.COMMON
+    if kind is DataKind.COMMON or len(first) != len(second):  # A step that has failed compares again.
+        return DataKind.COMMON
     repeated = _judge_samples(first, second).kind
-    return repeated if repeated in (kind, Kind.COMMON) else Kind.UNKNOWN
+    return repeated if repeated in (kind, DataKind.COMMON) else DataKind.UNKNOWN
 
 
 def are_alike(readings: Sequence[Reading]) -> bool:

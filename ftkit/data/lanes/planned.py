@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ftkit.data.lanes.source import LaneDraw, LanedSource
-from ftkit.data.lanes.table import LaneReport, LaneTable, Offer, Owner
+from ftkit.data.lanes.table import LaneOffer, LaneReport, LaneTable, Owner
 from ftkit.data.ledger import Place
 
 _PLANNED = ""
@@ -47,7 +47,7 @@ class PlannedLanes(LanedSource):
 
     def _agree_for(
         self, table: LaneTable, slots: list[int], num_slots: int, skips: Any
-    ) -> tuple[list[Offer] | None, dict[int, Any]]:
+    ) -> tuple[list[LaneOffer] | None, dict[int, Any]]:
         """Return the offers for the next draw, or None if the step is lost, and the batches of `slots`."""
         owners = [(_PLANNED, slot) for slot in range(num_slots)]
         moved = table.assign(owners)

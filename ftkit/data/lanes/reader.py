@@ -29,7 +29,7 @@ from ftkit.data.copying import copy_of
 from ftkit.data.lanes import archives
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.libraries import in_order
-from ftkit.data.lanes.table import Cursor, Mark, Point
+from ftkit.data.lanes.table import LaneCursor, Mark, Point
 from ftkit.data.randomness import default_generator
 from ftkit.errors import DataError
 from transport.errors import UnsupportedState
@@ -79,7 +79,7 @@ class Loaded(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Reader:
+class LaneReader:
     """Turns lanes into batches with the settings of the user's loader."""
 
     lanes: Lanes
@@ -87,7 +87,7 @@ class Reader:
     drop_last: bool
     collate: Callable[[Any], Any]
 
-    def read(self, epoch: int, cursor: Cursor, block: int) -> Iterator[Loaded | int]:
+    def read(self, epoch: int, cursor: LaneCursor, block: int) -> Iterator[Loaded | int]:
         """Yield a lane's batches from the cursor on. Each slice of a replay or a pause yields its position.
 
         After an error, the lane is opened again at its latest point.
@@ -127,7 +127,7 @@ class Reader:
                 yield max(reached, 1)
             num_failed += 1
 
-    def _read(self, place: tuple[int, int], cursor: Cursor, block: int) -> Iterator[Loaded | int]:
+    def _read(self, place: tuple[int, int], cursor: LaneCursor, block: int) -> Iterator[Loaded | int]:
         samples = self._samples(place, cursor, block)
         size = self.batch_size or 1
         reached, mark, point = 0, (0, 0), cursor.point
@@ -164,7 +164,7 @@ class Reader:
                 reached += size
             yield Loaded()
 
-    def _is_repeatable(self, place: tuple[int, int], cursor: Cursor, block: int) -> bool:
+    def _is_repeatable(self, place: tuple[int, int], cursor: LaneCursor, block: int) -> bool:
         """Return whether two readings of a lane begin alike. Otherwise its hashes cannot show a change."""
         readings = (self._samples(place, replace(cursor, point=Point()), block) for _ in range(2))
         return len({_digest([row[1] for row in islice(rows, CHECKED * block)]) for rows in readings}) == 1
@@ -178,7 +178,7 @@ class Reader:
             default_generator().manual_seed(seed)
 
     def _samples(
-        self, place: tuple[int, int], cursor: Cursor, block: int, *, trusts: bool = True
+        self, place: tuple[int, int], cursor: LaneCursor, block: int, *, trusts: bool = True
     ) -> Iterator[tuple[int, Any, Point]]:
         """Yield each sample from the cursor's point on, with its position and the latest point.
 

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import WAY_ON, warn_once
-from ftkit.data.lanes.table import Cursor, LaneReport, LaneTable, Offer, Owner, Spot
+from ftkit.data.lanes.table import LaneCursor, LaneOffer, LaneReport, LaneTable, Owner, Spot
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
@@ -188,7 +188,9 @@ class LanedSource:
         )
         return table, skips
 
-    def _note_spots(self, start: Place, table: LaneTable, offers: Sequence[Offer]) -> dict[int, Cursor]:
+    def _note_spots(
+        self, start: Place, table: LaneTable, offers: Sequence[LaneOffer]
+    ) -> dict[int, LaneCursor]:
         """Record which positions of the ledger the offered batches get, and return their cursors."""
         spans, _ = start.within.take(len(offers), None)
         for at, offer in zip((at for span in spans for at in range(*span)), offers, strict=True):
@@ -226,7 +228,7 @@ class LanedSource:
         spots = [cursor.spot for cursor in cursors.values()]
         return LaneDraw(table, served, is_last, batch, place, spots, num_skipped)
 
-    def _borrow(self, lent: dict[int, Cursor], own: Any) -> Any:
+    def _borrow(self, lent: dict[int, LaneCursor], own: Any) -> Any:
         """Return the batch at another rank's cursor, or `own` without one. All ranks wait for the replays."""
         self._pool.replace_filler()  # It may be the bad batch.
         while True:
@@ -236,7 +238,7 @@ class LanedSource:
 
     def _agree(
         self, table: LaneTable, owners: Sequence[Owner], me: Owner, skips: tuple[Spot, ...], *, abstains: bool
-    ) -> tuple[list[Offer], list[Owner], tuple[Any, object]]:
+    ) -> tuple[list[LaneOffer], list[Owner], tuple[Any, object]]:
         """Return the offers for the next draw, the ranks that have not reported, and this rank's batch."""
         while True:
             own, offered = self._report(table, me, table.assign(owners), abstains=abstains)
@@ -268,7 +270,7 @@ class LanedSource:
         return self._offer(table, table.owners.index(me), cursors, [] if abstains else ready)
 
     def _offer(
-        self, table: LaneTable, slot: int, cursors: dict[int, Cursor], ready: list[int]
+        self, table: LaneTable, slot: int, cursors: dict[int, LaneCursor], ready: list[int]
     ) -> tuple[LaneReport, tuple[Any, object]]:
         """Do that for one owner, of whose `cursors` the keys `ready` can be read now."""
         identity = zlib.crc32(ascii((table.identity, table.batch_size, table.mix, table.revision)).encode())
@@ -277,7 +279,7 @@ class LanedSource:
             return replace(report, seeks=bool(cursors)), (None, None)
         cursor = cursors[key := table.due(ready)]
         loaded, is_last = self._pool.load(key, cursor.position, table.following(cursor))
-        offer = Offer(key, is_last, None if loaded.point == cursor.point else loaded.point, loaded.mark)
+        offer = LaneOffer(key, is_last, None if loaded.point == cursor.point else loaded.point, loaded.mark)
         if not loaded.point or cursor.spot in table.skipped:
             return replace(report, offer=offer, is_void=True), (None, None)
         return replace(report, offer=offer), (loaded.batch, cursor.spot)

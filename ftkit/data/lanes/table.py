@@ -40,7 +40,7 @@ class Point(Struct, frozen=True, array_like=True):
     """A hash of the samples that follow, with which a new owner checks the point. It is 0 if unknown."""
 
 
-class Cursor(Struct, frozen=True, array_like=True):
+class LaneCursor(Struct, frozen=True, array_like=True):
     """The place of the next batch in a lane."""
 
     number: int
@@ -71,7 +71,7 @@ class Cursor(Struct, frozen=True, array_like=True):
         return self.position - self.point.position
 
 
-class Offer(Struct, frozen=True, array_like=True):
+class LaneOffer(Struct, frozen=True, array_like=True):
     """A rank's statement that it has loaded the next batch of the cursor `key`."""
 
     key: int
@@ -90,7 +90,7 @@ class LaneReport(Struct, frozen=True, array_like=True):
     width: int = 1
     is_running: bool = True
     """False until the process has drawn its first batch."""
-    offer: Offer | None = None
+    offer: LaneOffer | None = None
     is_void: bool = False
     """Whether the offer is passed over, because its batch is skipped or its lane is empty."""
     seeks: bool = False
@@ -119,9 +119,9 @@ class LaneTable(Struct):
     num_dealt: int = 0
     num_replayed: int = 0
     owners: tuple[Owner, ...] = ()
-    cursors: dict[int, Cursor] = {}
+    cursors: dict[int, LaneCursor] = {}
     """The cursors by key, beginning with the one that has waited longest. Older cursors have lower keys."""
-    drawn: dict[int, Cursor] = {}
+    drawn: dict[int, LaneCursor] = {}
     """The earlier values of the cursors that have advanced in the running step."""
     skipped: tuple[Spot, ...] = ()
     """The batches that any owner passes over."""
@@ -173,7 +173,7 @@ class LaneTable(Struct):
     def _num_fresh(self) -> float:
         return math.inf if self.repeats and self.num_dealt else self.num_lanes - self.num_begun
 
-    def _add(self, cursor: Cursor) -> int:
+    def _add(self, cursor: LaneCursor) -> int:
         self.num_keys += 1
         self.cursors[self.num_keys] = cursor
         return self.num_keys
@@ -202,7 +202,7 @@ class LaneTable(Struct):
                 if orphans:
                     self._give(orphans.pop(), owner, held)
                 elif self._num_fresh() > kept and len(self.cursors) < most:
-                    held[owner].append(self._add(Cursor(self.num_begun, owner, sizes=self.sizes)))
+                    held[owner].append(self._add(LaneCursor(self.num_begun, owner, sizes=self.sizes)))
                     self.num_begun += 1
 
     def _give(self, key: int, owner: Owner, held: dict[Owner, list[int]]) -> None:
@@ -235,16 +235,16 @@ class LaneTable(Struct):
             self.cursors[key] = first = replace(self.cursors[key], stride=2 * self.cursors[key].stride)
             keys += key, self._add(replace(first, owner=owner, position=second))
 
-    def following(self, cursor: Cursor) -> int:
+    def following(self, cursor: LaneCursor) -> int:
         """Return the position of a cursor after its next batch."""
         return cursor.position + cursor.stride * self.batch_size
 
-    def skipped_before(self, cursor: Cursor) -> int:
+    def skipped_before(self, cursor: LaneCursor) -> int:
         """Return how many batches were skipped directly before a cursor's next one."""
         earlier = ((cursor.number, cursor.position - n * cursor.stride * self.batch_size) for n in count(1))
         return len([*takewhile(self.skipped.__contains__, earlier)])
 
-    def owned_by(self, owner: Owner) -> dict[int, Cursor]:
+    def owned_by(self, owner: Owner) -> dict[int, LaneCursor]:
         """Return the cursors of a rank."""
         return {key: cursor for key, cursor in self.cursors.items() if cursor.owner == owner}
 
@@ -262,7 +262,7 @@ class LaneTable(Struct):
         active = ready if self.interleaves else sorted(ready)[: self.width]
         return next(key for key in ready if key in active)
 
-    def accept(self, reports: Collection[LaneReport]) -> list[Offer] | None:
+    def accept(self, reports: Collection[LaneReport]) -> list[LaneOffer] | None:
         """Return the offers that make up the next draw, or None if the ranks must report again.
 
         A running job does not wait for a rank that seeks. A job that starts or resumes waits for all ranks.
@@ -286,7 +286,7 @@ class LaneTable(Struct):
             return None
         return [offers[slot] for slot in sorted(offers)]
 
-    def take(self, offer: Offer) -> Owner:
+    def take(self, offer: LaneOffer) -> Owner:
         """Advance a cursor past the offered batch, and return its owner."""
         cursor = self.cursors.pop(offer.key)
         self.drawn.setdefault(offer.key, cursor)

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from ftkit.algorithms.torch_inside import stop_workers
 from ftkit.data.lanes.dataset import Lanes
-from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, Loaded, Reader
-from ftkit.data.lanes.table import Cursor, Owner, Point
+from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, LaneReader, Loaded
+from ftkit.data.lanes.table import LaneCursor, Owner, Point
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.randomness import Randomness, seeded_generator
 from ftkit.data.torch_inside import outside_of_worker
@@ -35,9 +35,9 @@ _CLOSE_S = 1.0
 class OpenLane:
     """The batches of one lane that are loaded and not committed yet."""
 
-    worker: Worker
-    start: tuple[int, Cursor, int]
-    """The arguments of `Reader.read`."""
+    worker: LaneWorker
+    start: tuple[int, LaneCursor, int]
+    """The arguments of `LaneReader.read`."""
     reached: int
     """The position of the next batch to load."""
     wanted: int
@@ -55,7 +55,7 @@ class OpenLane:
 class _Readers(Dataset[Any]):
     """The open lanes of one process. An index is a request for the next batch of one of them."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: LaneReader) -> None:
         self._reader = reader
         self._open: dict[int, Iterator[Loaded | int]] = {}
 
@@ -76,10 +76,10 @@ def _init_worker(init: Callable[[int], None], number: int, _: int) -> None:
     init(number)
 
 
-class Worker:
+class LaneWorker:
     """Loads the batches of some lanes. Without `num_workers`, it does so only while the caller waits."""
 
-    def __init__(self, loader: Any, reader: Reader, number: int) -> None:
+    def __init__(self, loader: Any, reader: LaneReader, number: int) -> None:
         self.lanes: list[OpenLane] = []
         self._size = reader.batch_size or 1
         self._ahead = (loader.prefetch_factor or 0) * self._size
@@ -182,9 +182,9 @@ class Pool:
         self._on_progress = on_progress
         self._loader = loader
         self._stream = lanes
-        self._workers: list[Worker] = []
+        self._workers: list[LaneWorker] = []
         self._lanes: dict[int, OpenLane] = {}
-        self._owned: Mapping[int, Cursor] = {}
+        self._owned: Mapping[int, LaneCursor] = {}
         self._spare = Loaded()
         self._first_filler = 0
         self.epoch = self._block = -1
@@ -197,11 +197,11 @@ class Pool:
             if not loader.persistent_workers:
                 self.close()
         if not self._workers:
-            reader = Reader(self._stream, loader.batch_size, loader.drop_last, loader.collate_fn)
-            self._workers = [Worker(loader, reader, number) for number in (*range(loader.num_workers), 0)]
+            reader = LaneReader(self._stream, loader.batch_size, loader.drop_last, loader.collate_fn)
+            self._workers = [LaneWorker(loader, reader, number) for number in (*range(loader.num_workers), 0)]
         self.epoch, self._block = epoch, block
 
-    def _open(self, key: int, cursor: Cursor, *, seeks: bool) -> None:
+    def _open(self, key: int, cursor: LaneCursor, *, seeks: bool) -> None:
         self._drop(key)
         worker = min(self._workers, key=lambda worker: sum(not lane.end for lane in worker.lanes))
         self._lanes[key] = OpenLane(
@@ -213,7 +213,7 @@ class Pool:
         if lane := self._lanes.pop(key, None):
             lane.worker.set_lanes([other for other in lane.worker.lanes if other is not lane])
 
-    def _is_open(self, key: int, cursor: Cursor) -> bool:
+    def _is_open(self, key: int, cursor: LaneCursor) -> bool:
         lane = self._lanes.get(key)
         if lane is None or lane.start[1].number != cursor.number:
             return False
@@ -224,7 +224,7 @@ class Pool:
             self._on_progress(lane.replayed // self._block, lane.reached // self._block)
             lane.replayed = 0
 
-    def borrow(self, key: int, cursor: Cursor) -> Any:
+    def borrow(self, key: int, cursor: LaneCursor) -> Any:
         """Return the batch at another rank's cursor, or None after one slice of the replay to it."""
         key = -1 - key  # The next commit closes the lane.
         if not self._is_open(key, cursor):
@@ -235,7 +235,7 @@ class Pool:
             self._report_replay(lane)
         return None if lane.seeks else self.load(key, cursor.position, cursor.position)[0].batch
 
-    def ready(self, cursors: Mapping[int, Cursor], moved: list[int], *, needs_all: bool) -> list[int]:
+    def ready(self, cursors: Mapping[int, LaneCursor], moved: list[int], *, needs_all: bool) -> list[int]:
         """Open the rank's lanes, and return the keys of those that do not replay in the background.
 
         The steps wait for a short replay of a `moved` lane, so that a job without faults is reproducible.
@@ -276,12 +276,14 @@ class Pool:
         for number in range(self._stream.num_lanes + 1):
             if self._spare.point:
                 return self._spare.batch
-            self._open(-1, Cursor((self._first_filler + number) % self._stream.num_lanes, me), seeks=False)
+            self._open(
+                -1, LaneCursor((self._first_filler + number) % self._stream.num_lanes, me), seeks=False
+            )
             self._spare, _ = self.load(-1, 0, 0)
             self._drop(-1)
         raise DataError("no lane of the stream has a batch")
 
-    def release(self, cursors: Mapping[int, Cursor]) -> None:
+    def release(self, cursors: Mapping[int, LaneCursor]) -> None:
         """Free the batches before these committed cursors, and close the lanes that have ended or moved."""
         for key, lane in [*self._lanes.items()]:
             if key not in cursors or key not in self._owned:

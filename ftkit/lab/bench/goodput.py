@@ -32,10 +32,10 @@ from ftkit.lab.bench.comparison import (
     trace,
     trace_systems,
 )
-from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
-from ftkit.lab.bench.comparison.job import Job, Run, started
+from ftkit.lab.bench.comparison.accounting import KeptSteps, back_after_s, useful
+from ftkit.lab.bench.comparison.job import Job, KillRun, started
 from ftkit.lab.bench.comparison.plot import Curve, as_svg, median_curves, trace_as_svg
-from ftkit.lab.bench.comparison.replay import Replay
+from ftkit.lab.bench.comparison.replay import TraceReplay
 from ftkit.lab.bench.comparison.schedule import Schedule, draw
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
@@ -59,7 +59,7 @@ Result = tuple[systems.System, Row, list[Row], list[float]]
 """A system, its overall results, its results per fault, and the curve of the time that it has lost."""
 
 
-class Comparison(NamedTuple):
+class SystemRuns(NamedTuple):
     """One run of each system: the notes for the report, the rows, their details and the curves."""
 
     notes: Row
@@ -151,7 +151,7 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
     def run_once(name: str, failure: str, progress: Progress) -> Result:
         system = trace_systems.describe(name, periods, port := free_port(), flags)
         with started(system, port, 1, flags, Job) as job:
-            replay = Replay(job, system, flags, failure)
+            replay = TraceReplay(job, system, flags, failure)
             recording = replay.run(periods, args.undisturbed, args.seed + len(trials), progress)
         row, changes = losses.evaluate(recording, periods)
         return system, row, changes, losses.curve(changes, PLOT_POINTS)
@@ -167,7 +167,7 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
             row |= {"lost_with_notices_s": noticed["lost_s"], **ranking.most_wrong([row, noticed])}
         return system, row, changes, lost_s
 
-    trials: list[Comparison] = []
+    trials: list[SystemRuns] = []
     for number in range(1, (args.trials or TRIALS) + 1):
         progress(f"run {number} of {args.trials or TRIALS}")
         trials.append(_compare(args.systems, run_system, "of machine time", progress))
@@ -221,7 +221,7 @@ def installed(names: Sequence[str], progress: Progress) -> tuple[Sequence[str], 
 
 def _compare(
     names: Sequence[str], run_system: Callable[[str, Progress], Result], unit: str, progress: Progress
-) -> Comparison:
+) -> SystemRuns:
     """Run each installed system."""
     names, notes = installed(names, progress)
     rows, each, curves = [], [], []
@@ -237,21 +237,21 @@ def _compare(
         each += [{"system": name, **fault} for fault in faults]
         curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
         progress(f"  lost {row['lost_s']} s {unit}")
-    return Comparison(notes, rows, each, curves)
+    return SystemRuns(notes, rows, each, curves)
 
 
 def _train(
     name: str, schedule: Schedule, workload: Row, args: Namespace, progress: Progress
-) -> tuple[systems.System, Run, Row]:
+) -> tuple[systems.System, KillRun, Row]:
     """Run several replicas with one system."""
     system = systems.describe(name, schedule, port := free_port(), workload)
     with started(system, port, args.groups, workload, Job) as job:
         return system, job.measure(schedule, args.undisturbed, progress), {}
 
 
-def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
+def evaluate(run: KillRun, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
     """Return a run's overall results, its results per kill, and the curve of the training time lost."""
-    timeline = Timeline(useful(run.commits), schedule.groups)
+    timeline = KeptSteps(useful(run.commits), schedule.groups)
     # The loss of a kill begins after the last step that survives it, which may be a checkpoint.
     times = [step.monotonic for step in timeline.steps]
     edges = [times[max(0, bisect.bisect(times, at) - 1)] for at in (*run.killed_at, run.until)]

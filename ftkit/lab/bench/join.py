@@ -18,7 +18,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.core.join_plan import Stages
 from ftkit.errors import ConfigError
-from ftkit.lab.bench.comparison.accounting import Commit, Timeline
+from ftkit.lab.bench.comparison.accounting import Commit, KeptSteps
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory, reset_peaks
 from ftkit.lab.bench.harness import worker_job
 from ftkit.lab.bench.trials import commits, wait_commits, wait_restart
@@ -123,7 +123,7 @@ def _trial(
     sizes = sorted(
         (at, num) for num in (groups - 1, groups) for at in commits(job, survivors[0], killed, num)
     )
-    timeline = Timeline(
+    timeline = KeptSteps(
         [Commit(monotonic=at, step=n, batches=num) for n, (at, num) in enumerate(sizes)], groups
     )
     return {

@@ -97,7 +97,7 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     }
 
 
-def _job(args: Namespace) -> AbstractContextManager[LocalTraining]:
+def _job(args: Namespace) -> AbstractContextManager[DiLoCoJob]:
     """Prepare a job without starting it.
 
     `args.speeds` optionally gives each replica group its own speed. The groups then do not wait for each
@@ -106,7 +106,7 @@ def _job(args: Namespace) -> AbstractContextManager[LocalTraining]:
     flags = chosen(args, "period_ms", "sync_every", "quantize", "speeds")
     interval_s = args.sync_every * args.period_ms / 1e3 / min(args.speeds or [1.0])
     return worker_job(
-        partial(LocalTraining, interval_s=interval_s),
+        partial(DiLoCoJob, interval_s=interval_s),
         "with_diloco",
         {"workload": "synthetic:Counting", "state_mib": PARAMETERS / 2**17, **flags},
         groups=args.groups,
@@ -115,7 +115,7 @@ def _job(args: Namespace) -> AbstractContextManager[LocalTraining]:
     )
 
 
-class LocalTraining(LocalJob):
+class DiLoCoJob(LocalJob):
     """A test job that trains with DiLoCo, with methods to time its synchronization rounds."""
 
     def __init__(self, setup: Setup, interval_s: float) -> None:

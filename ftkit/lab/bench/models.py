@@ -16,7 +16,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.calls import RELEASED
 from ftkit.lab.bench.comparison.accounting import Commit
-from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Job, Run, started
+from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Job, KillRun, started
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule
 from ftkit.lab.bench.comparison.systems import describe
 from ftkit.lab.bench.figures import Progress, Row, chosen, compare_turns, median, memory, reset_peaks, spread
@@ -95,7 +95,7 @@ def _measure_system(name: str, flags: Row, ddp: Call, args: Namespace, progress:
         }
 
 
-def evaluate(run: Run) -> Row:
+def evaluate(run: KillRun) -> Row:
     """Return the median and the range of what the kills of replica 1 and its joins have cost replica 0.
 
     A kill lasts until the survivor's second step alone, and the join from then until the second step of

@@ -60,7 +60,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
     }
 
 
-class Turn(NamedTuple):
+class TransferTurn(NamedTuple):
     """The time and memory that one transfer used.
 
     A transfer has three phases. The sender makes the state available, the receiver downloads the state, and
@@ -76,7 +76,7 @@ class Turn(NamedTuple):
 def _measure_size(
     size: int, methods: Sequence[str], reps: int, notes: list[str], progress: Progress
 ) -> list[Row]:
-    rounds: dict[str, list[Turn]] = {name: [] for name in methods}
+    rounds: dict[str, list[TransferTurn]] = {name: [] for name in methods}
     spawn = multiprocessing.get_context("spawn")
     with Side(ctx=spawn) as here, Side(ctx=spawn) as there:
         source, receiver = here.hold(size << 20, source=True), there.hold(size << 20, source=False)
@@ -88,7 +88,7 @@ def _measure_size(
                         raise MemoryError("skipped: not enough memory for its copy of the state")
                     address, opened = source.open(name, str(turn))
                     received = receiver.receive(name, str(turn), address)
-                    done = Turn(opened, received, source.close())
+                    done = TransferTurn(opened, received, source.close())
                 except Exception as error:  # torchft's transports may raise any exception.
                     if name not in THEIRS:
                         raise FtkitError(f"the transfer method {name} has failed: {error!r}") from error
@@ -103,7 +103,7 @@ def _measure_size(
     return [_figures(name, size, each, rounds["raw1"]) for name, each in rounds.items()]
 
 
-def _figures(name: str, size: int, turns: Sequence[Turn], raw: Sequence[Turn]) -> Row:
+def _figures(name: str, size: int, turns: Sequence[TransferTurn], raw: Sequence[TransferTurn]) -> Row:
     nbytes = size << 20
     times = sorted(turn.received.seconds for turn in turns)
     raw_cpu = median(turn.closed.cpu_s + turn.received.cpu_s for turn in raw)

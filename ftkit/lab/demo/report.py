@@ -16,10 +16,10 @@ from ftkit.lab.oracle.local import all_is_sent_once, no_step_undone
 from ftkit.lab.oracle.outcome import Outcome
 from ftkit.lab.oracle.protocol import one_state_per_version, steps_rise_by_one
 from ftkit.lab.oracle.samples import samples_once
-from ftkit.lab.picture import DARK, LIGHT, Mark, as_svg, evals, losses, num_steps
+from ftkit.lab.picture import DARK, LIGHT, FaultMark, as_svg, evals, losses, num_steps
 
 
-class Claim(msgspec.Struct, frozen=True, kw_only=True):
+class DemoClaim(msgspec.Struct, frozen=True, kw_only=True):
     """One line of the demo's final checklist, such as "the model learns", and whether it was true."""
 
     name: str
@@ -27,17 +27,17 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
 
 
-def proven(name: str, outcome: Outcome) -> Claim:
+def proven(name: str, outcome: Outcome) -> DemoClaim:
     """Turn the result of a log check into a line of the demo's final checklist.
 
     The line has the title `name`. For a failed check, it shows the first violation. For a passed check, it
     shows how much data was examined.
     """
     detail = outcome.violations[0].text if outcome.violations else outcome.looked_at
-    return Claim(name=name, ok=outcome.ok, detail=detail)
+    return DemoClaim(name=name, ok=outcome.ok, detail=detail)
 
 
-def recovered(recoveries: Sequence[Recovery]) -> Claim:
+def recovered(recoveries: Sequence[Recovery]) -> DemoClaim:
     """Check that the job recovered from every fault.
 
     The other replica groups must have resumed training. The group that was hit must have rejoined.
@@ -46,12 +46,14 @@ def recovered(recoveries: Sequence[Recovery]) -> Claim:
     for r in recoveries:
         if r.first_commit_ms is None or r.back is None:
             why = "not all survivors resumed training" if r.first_commit_ms is None else "it did not rejoin"
-            return Claim(name=name, ok=False, detail=f"{r.fault.kind} of {r.fault.victim}: {why}")
+            return DemoClaim(name=name, ok=False, detail=f"{r.fault.kind} of {r.fault.victim}: {why}")
     told = ", ".join(f"{r.fault.kind} {r.longest_pause_ms:.0f} ms" for r in recoveries)
-    return Claim(name=name, ok=True, detail=f"longest pause of a survivor: {told}" if told else "no fault")
+    return DemoClaim(
+        name=name, ok=True, detail=f"longest pause of a survivor: {told}" if told else "no fault"
+    )
 
 
-def resumed(resume: Resume) -> Claim:
+def resumed(resume: Resume) -> DemoClaim:
     """Check that after all groups were killed, training resumed at the step that follows a checkpoint."""
     name, saved, first = (
         "the job survives the loss of all replicas",
@@ -60,21 +62,21 @@ def resumed(resume: Resume) -> Claim:
     )
     if saved is None or first is None:
         why = "no checkpoint was loaded" if saved is None else "no step was committed after the restart"
-        return Claim(name=name, ok=False, detail=why)
+        return DemoClaim(name=name, ok=False, detail=why)
     detail = f"killed after step {resume.last_step}, checkpoint of step {saved}, continued with step {first}"
-    return Claim(name=name, ok=first == saved + 1, detail=detail)
+    return DemoClaim(name=name, ok=first == saved + 1, detail=detail)
 
 
-def learned(losses: Sequence[float], *, by_rounds: bool = False) -> Claim:
+def learned(losses: Sequence[float], *, by_rounds: bool = False) -> DemoClaim:
     """Check that the loss of the last steps is well below the loss of the first steps.
 
     A round of local training has several steps, so fewer rounds than steps are needed.
     """
     name, size = "the model learns", 2 if by_rounds else 5
     if len(losses) < (MIN_ROUNDS if by_rounds else MIN_STEPS):
-        return Claim(name=name, ok=False, detail=f"only {len(losses)} steps")
+        return DemoClaim(name=name, ok=False, detail=f"only {len(losses)} steps")
     first, last = sum(losses[:size]) / size, sum(losses[-size:]) / size
-    return Claim(name=name, ok=last < first - 0.5, detail=f"loss {first:.2f} to {last:.2f} nats per byte")
+    return DemoClaim(name=name, ok=last < first - 0.5, detail=f"loss {first:.2f} to {last:.2f} nats per byte")
 
 
 class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,7 +94,7 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     recoveries: tuple[Recovery, ...]
     resume: Resume | None = None
     """How the job resumed after all groups were killed, or None if they were not."""
-    checks: tuple[Claim, ...]
+    checks: tuple[DemoClaim, ...]
     held_out: tuple[tuple[int, float], ...]
     """The (step, loss) pairs measured on held-out text."""
     data_parallel: tuple[tuple[int, float], ...] = ()
@@ -152,7 +154,7 @@ def make_report(
     usual, lineage = usual_step_s(history), history.lineage()
     marks = [mark(recovery) for recovery in recoveries]
     if resume is not None:
-        marks.append(Mark(resume.at, job.names[-1], "all killed; they resume from a checkpoint"))
+        marks.append(FaultMark(resume.at, job.names[-1], "all killed; they resume from a checkpoint"))
     for path, colours in ((picture, LIGHT), (picture.with_name("pace-dark.svg"), DARK)):
         path.write_text(as_svg(history, marks, colours, beside), encoding="utf-8")
     return DemoReport(
@@ -174,12 +176,12 @@ def make_report(
     )
 
 
-def mark(recovery: Recovery) -> Mark:
+def mark(recovery: Recovery) -> FaultMark:
     """Return the chart annotation that names a fault and the pause that it caused."""
     fault, pause = recovery.fault, recovery.longest_pause_ms
     did = "killed" if fault.kind == "SIGKILL" else "frozen"
     told = "" if pause is None else f"; the others pause {pause / 1000:.1f} s"
-    return Mark(fault.at, fault.victim, f"{fault.victim} {did}{told}")
+    return FaultMark(fault.at, fault.victim, f"{fault.victim} {did}{told}")
 
 
 def as_text(report: DemoReport) -> str:

@@ -28,7 +28,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
-from ftkit.keeper.messages import Source
+from ftkit.keeper.messages import LiveSource
 from ftkit.keeper.progress import StepPhase
 from ftkit.lab.faults.kinds import SICK
 from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
@@ -126,7 +126,7 @@ class Saboteur:
 
     # -- where the training thread is ----------------------------------------------------------------
 
-    def _copy(self, _live: object, source: Source, _question: str) -> str:
+    def _copy(self, _live: object, source: LiveSource, _question: str) -> str:
         self._source = source.replica_id
         return "copy"
 

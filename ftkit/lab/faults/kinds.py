@@ -15,7 +15,7 @@ the stopped etcd server is restarted.
 """
 
 
-class Kind(msgspec.Struct, frozen=True):
+class FaultKind(msgspec.Struct, frozen=True):
     """One kind of fault."""
 
     whom: str
@@ -46,25 +46,31 @@ class Kind(msgspec.Struct, frozen=True):
     """The duration: `SHORT`, `LONG`, `OUTAGE`, or an empty string for an instantaneous fault."""
 
 
-_kill = partial(Kind, "trainer", "kill")
-_kill_peer = partial(Kind, "trainer", "kill-peer")
-_hang = partial(Kind, "trainer", "hang")
-_machine = partial(Kind, "machine")
-_part = partial(Kind, "machine", "", "")
-_work = partial(Kind, "work")
-_net = partial(Kind, "network", "", "")
-_all = partial(Kind, "", "", "")
+_kill = partial(FaultKind, "trainer", "kill")
+_kill_peer = partial(FaultKind, "trainer", "kill-peer")
+_hang = partial(FaultKind, "trainer", "hang")
+_machine = partial(FaultKind, "machine")
+_part = partial(FaultKind, "machine", "", "")
+_work = partial(FaultKind, "work")
+_net = partial(FaultKind, "network", "", "")
+_all = partial(FaultKind, "", "", "")
 
-TABLE: dict[str, Kind] = {
+TABLE: dict[str, FaultKind] = {
     # -- processes --
-    "kill": Kind("trainer", SIGKILL, "", "SIGKILL to the trainer"),
+    "kill": FaultKind("trainer", SIGKILL, "", "SIGKILL to the trainer"),
     "lose-machine": _machine(SIGKILL, "", "SIGKILL to keeper and trainer: the death is not reported"),
     "blink": _machine(SIGSTOP, "", "SIGSTOP to keeper and trainer, for less than the lease TTL", SHORT),
     "freeze": _machine(SIGSTOP, "", "SIGSTOP to keeper and trainer, for longer than the lease TTL", LONG),
-    "freeze-trainer": Kind("trainer", SIGSTOP, "", "SIGSTOP to only the trainer, beyond the lease TTL", LONG),
-    "drain": Kind("trainer", SIGTERM, "", "SIGTERM to the trainer: it exits gracefully and is restarted"),
-    "kill-keeper": Kind("keeper", SIGKILL, "", "SIGKILL to the keeper; training continues"),
-    "expire-lease": Kind("keeper", SIGSTOP, "", "SIGSTOP to only the keeper, beyond the lease TTL", LONG),
+    "freeze-trainer": FaultKind(
+        "trainer", SIGSTOP, "", "SIGSTOP to only the trainer, beyond the lease TTL", LONG
+    ),
+    "drain": FaultKind(
+        "trainer", SIGTERM, "", "SIGTERM to the trainer: it exits gracefully and is restarted"
+    ),
+    "kill-keeper": FaultKind("keeper", SIGKILL, "", "SIGKILL to the keeper; training continues"),
+    "expire-lease": FaultKind(
+        "keeper", SIGSTOP, "", "SIGSTOP to only the keeper, beyond the lease TTL", LONG
+    ),
     # -- inside of a step --
     "kill-in-forward": _kill("forward", "SIGKILL in the middle of forward"),
     "kill-in-backward": _kill("backward", "SIGKILL in the middle of backward"),
@@ -76,8 +82,10 @@ TABLE: dict[str, Kind] = {
     "kill-joiner": _kill("heal", "SIGKILL to a joining replica while it receives the state"),
     "kill-source": _kill("heal", "SIGKILL to a member while it sends its state to a joining replica"),
     "kill-in-save": _kill("save", "SIGKILL while a checkpoint file is only partly written"),
-    "raise": Kind("trainer", "raise", "forward", "an exception in the user's forward"),
-    "raise-in-update": Kind("trainer", "raise", "update", "an exception in the optimizer, after the vote"),
+    "raise": FaultKind("trainer", "raise", "forward", "an exception in the user's forward"),
+    "raise-in-update": FaultKind(
+        "trainer", "raise", "update", "an exception in the optimizer, after the vote"
+    ),
     "hang-in-forward": _hang("forward", "the training thread hangs in forward until its keeper kills it"),
     "hang-in-backward": _hang("backward", "the same hang in backward"),
     "hang-in-update": _hang("update", "the same hang in the optimizer, after the vote"),
@@ -85,8 +93,12 @@ TABLE: dict[str, Kind] = {
     "hold-gil": _work("hold-gil", "forward", "a call holds the GIL for longer than the lease TTL", LONG),
     "flip-bit": _work("flip-bit", "backward", "flip a gradient bit before averaging: replicas stay equal"),
     "nan": _work("nan", "backward", "a NaN in one gradient: training is ruined, but no replica diverges"),
-    "nan-gradients": Kind("trainer", "nan-gradients", "backward", "a bad GPU: NaN gradients from now on"),
-    "huge-gradients": Kind("trainer", "huge-gradients", "backward", "a bad GPU: huge gradients from now on"),
+    "nan-gradients": FaultKind(
+        "trainer", "nan-gradients", "backward", "a bad GPU: NaN gradients from now on"
+    ),
+    "huge-gradients": FaultKind(
+        "trainer", "huge-gradients", "backward", "a bad GPU: huge gradients from now on"
+    ),
     "corrupt": _work("corrupt", "updated", "flip a bit in one member's weights: verification must fail"),
     # -- the stages of a join before the heal --
     "kill-joiner-in-copy": _kill("copy", "SIGKILL to a joining replica while it copies a member's state"),
@@ -103,7 +115,7 @@ TABLE: dict[str, Kind] = {
     "lose-all": _all("SIGKILL to all keepers and trainers: the job resumes from a checkpoint"),
     "lose-all-and-etcd": _all("the same, and etcd restarts without its data", OUTAGE),
     # -- leases --
-    "revoke-lease": Kind("lease", "", "", "revoke a lease: the keys of a running member are deleted"),
+    "revoke-lease": FaultKind("lease", "", "", "revoke a lease: the keys of a running member are deleted"),
     "revoke-all": _all("revoke all members' leases at once"),
     # -- the network between a group's keeper and etcd --
     "net-delay": _net("traffic to and from etcd is delayed by a quarter of the lease TTL", SHORT),

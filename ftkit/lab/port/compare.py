@@ -19,11 +19,11 @@ from ftkit.lab.port.comparisons.planned import check_stand_in
 from ftkit.lab.port.comparisons.recovery import check_recovery
 from ftkit.lab.port.comparisons.reference import check_reference
 from ftkit.lab.port.comparisons.undisturbed import check_alone, check_repeat
-from ftkit.lab.port.findings import Finding, Verdict
+from ftkit.lab.port.findings import Finding, Gravity
 from ftkit.lab.port.records import (
     IN_SETUP,
-    Kind,
-    Run,
+    PortRun,
+    RunKind,
     Update,
 )
 
@@ -37,7 +37,7 @@ _CRASHES = {
 }
 
 
-def choose_fault(base: Run) -> Update:
+def choose_fault(base: PortRun) -> Update:
     """Return the update of an undisturbed run during which the other runs lose a replica."""
     updates = base.of_process(0)
 
@@ -58,32 +58,32 @@ def choose_fault(base: Run) -> Update:
     return updates[max(range(3, len(updates) * 2 // 3), key=merit)]
 
 
-def choose_early_fault(base: Run) -> Update:
+def choose_early_fault(base: PortRun) -> Update:
     """Return the first update that begins an iteration after two steps, or else the last update."""
     updates = base.of_process(0)
     later = (one for one in updates if one.step >= updates[0].step + 2 and not one.is_within_iteration)
     return next((one for one in later if one.rates.keys() == updates[0].rates.keys()), updates[-1])
 
 
-def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
+def judge(base: PortRun, run: PortRun, repeated: PortRun | None = None) -> list[Finding]:
     """Return the first failure of a run, or else all its findings, the gravest first.
 
     `repeated` is a second undisturbed run. Without it, the script counts as deterministic.
     """
     kind, repeated = run.plan.kind, repeated or base
     checks = {
-        Kind.UNDISTURBED: check_alone(base),
-        Kind.REPEATED: check_repeat(base, run),
-        Kind.REFERENCE: check_reference(base, run, repeated),
-        Kind.ABSENCE: check_absence(base, run),
-        Kind.AWAY: check_coverage(base, run),
-        Kind.PLANNED: iter(()),  # It is the base of the next kind.
-        Kind.STAND_IN: check_stand_in(base, run),
+        RunKind.UNDISTURBED: check_alone(base),
+        RunKind.REPEATED: check_repeat(base, run),
+        RunKind.REFERENCE: check_reference(base, run, repeated),
+        RunKind.ABSENCE: check_absence(base, run),
+        RunKind.AWAY: check_coverage(base, run),
+        RunKind.PLANNED: iter(()),  # It is the base of the next kind.
+        RunKind.STAND_IN: check_stand_in(base, run),
     }
     found = []
     findings = [*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)]
     for finding in _naming(findings, lacked_attributes(base, run, repeated), run.error):
-        if finding.verdict is Verdict.FAILED:
+        if finding.verdict is Gravity.FAILED:
             framework = next((update.framework for update in base.updates.values()), "")
             return [finding._replace(fix=advice.worded(finding.fix, framework))]
         found.append(finding)
@@ -95,33 +95,33 @@ def _naming(findings: list[Finding], lacked: str, error: str) -> list[Finding]:
     fix = advice.HIDDEN if not error or "StateDiffers" in error else ""
     named = [
         Finding(one.verdict, f"{one.text}; a restarted replica lacks {lacked}", one.fix or fix)
-        if one.verdict is Verdict.FAILED
+        if one.verdict is Gravity.FAILED
         else one
         for one in findings
     ]
-    note = Finding(Verdict.NOT_COMPARED, f"later effects of what a restarted replica lacks: {lacked}")
+    note = Finding(Gravity.NOT_COMPARED, f"later effects of what a restarted replica lacks: {lacked}")
     return [*named, note] if lacked else findings
 
 
-def _crash(base: Run, run: Run) -> Iterator[Finding]:
+def _crash(base: PortRun, run: PortRun) -> Iterator[Finding]:
     if not run.error:
         return
     step = max((update.step + 1 for update in run.updates.values()), default=max(run.plan.fault_step, 0))
     fix = next((fix for pattern, fix in _CRASHES.items() if re.search(pattern, run.error)), "")
     gathers = any(update.num_gathered for update in base.updates.values())
-    if not fix and run.plan.kind in (Kind.ABSENCE, Kind.AWAY) and gathers and _MISFIT.search(run.error):
+    if not fix and run.plan.kind in (RunKind.ABSENCE, RunKind.AWAY) and gathers and _MISFIT.search(run.error):
         fix = advice.QUEUE
-    if run.plan.kind is Kind.UNDISTURBED and "StateDiffers" in run.error:
+    if run.plan.kind is RunKind.UNDISTURBED and "StateDiffers" in run.error:
         fix = advice.ALIKE
     elif "difference is in lr" in run.error and any(map(lacks_scheduler, base.of_process(0))):
         fix = advice.SCHEDULER
     if not fix and _MISSING.search(run.error) and not run.error.startswith(IN_SETUP):
         # Only the run with an absence changes the writer, and the earlier runs have tested a restart.
-        if run.plan.kind is Kind.ABSENCE:
+        if run.plan.kind is RunKind.ABSENCE:
             fix = advice.NEW_WRITER
         elif "restarted" in run.error:
             fix = advice.RESTART
-    if run.plan.kind is Kind.REFERENCE:
-        yield Finding(Verdict.INCONCLUSIVE, f"the reference itself has stopped in step {step}: {run.error}")
+    if run.plan.kind is RunKind.REFERENCE:
+        yield Finding(Gravity.INCONCLUSIVE, f"the reference itself has stopped in step {step}: {run.error}")
     else:
-        yield Finding(Verdict.FAILED, f"step {step}: {run.error}", fix)
+        yield Finding(Gravity.FAILED, f"step {step}: {run.error}", fix)

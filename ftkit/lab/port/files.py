@@ -98,7 +98,7 @@ def undo(folder: Path) -> None:
     shutil.rmtree(folder / _BEFORE, ignore_errors=True)
 
 
-def snapshot(folder: Path) -> None:
+def backup(folder: Path) -> None:
     """Copy the present contents of the paths in a run's journal."""
     for kind, path in _entries(folder):
         with contextlib.suppress(OSError):  # The path is gone again.
@@ -108,16 +108,16 @@ def snapshot(folder: Path) -> None:
                 _place(folder / _SNAPSHOT, path).mkdir(parents=True)
 
 
-def restore_snapshot(source: Path, folder: Path) -> None:
-    """Bring back the snapshot of the run in `source`, as changes of the run in `folder`."""
+def restore_backup(source: Path, folder: Path) -> None:
+    """Bring back the backup of the run in `source`, as changes of the run in `folder`."""
     for kind, path in _entries(source):
         if os.path.lexists(copy := _place(source / _SNAPSHOT, path)):
             _note(folder, path, kind == _NEW_FOLDER, _NEW if kind == _OLD else kind)
             _copy(copy, path)
 
 
-def delete_snapshot(folder: Path) -> None:
-    """Delete a run's snapshot."""
+def delete_backup(folder: Path) -> None:
+    """Delete a run's backup."""
     shutil.rmtree(folder / _SNAPSHOT, ignore_errors=True)
 
 

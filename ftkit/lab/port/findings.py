@@ -13,7 +13,7 @@ from ftkit.lab.port.records import (
 )
 
 
-class Verdict(enum.IntEnum):
+class Gravity(enum.IntEnum):
     """What a finding means for its run, from the gravest. The last two leave the run ok."""
 
     FAILED = enum.auto()
@@ -25,14 +25,14 @@ class Verdict(enum.IntEnum):
 class Finding(NamedTuple):
     """One result of a run, and for a failure the fix if one is known."""
 
-    verdict: Verdict
+    verdict: Gravity
     text: str
     fix: str = ""
 
 
 def failure(update: Update, text: str, fix: str = "") -> Finding:
     """Return a failure that has shown in an update."""
-    return Finding(Verdict.FAILED, f"step {update.step}: {text}", fix)
+    return Finding(Gravity.FAILED, f"step {update.step}: {text}", fix)
 
 
 def difference(name: str, usual: Value, value: Value) -> str:

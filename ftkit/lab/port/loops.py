@@ -10,14 +10,14 @@ import torch
 
 from ftkit.data.lanes.table import LaneTable
 from ftkit.frameworks.prepared import PreparedLoader
-from ftkit.lab.port.recorder import COLLECTIVES, Recorder
+from ftkit.lab.port.recorder import COLLECTIVES, UpdateRecorder
 from ftkit.lab.port.torch_inside import surround
 from ftkit.lab.port.variables import callers, is_script
 from ftkit.loop.driver import Loops
 from ftkit.manager import Manager
 
 
-def watch_loops(recorder: Recorder) -> None:
+def watch_loops(recorder: UpdateRecorder) -> None:
     """Set `Update.miscounts` and `Update.divides_evaluation` in the records of this process."""
 
     def steps(original: Callable[..., Generator[int]], *args: Any) -> Iterator[int]:
@@ -47,7 +47,7 @@ def watch_loops(recorder: Recorder) -> None:
         recorder.count(torch.autograd, name, "num_backwards")
 
 
-def watch_calls(recorder: Recorder) -> None:
+def watch_calls(recorder: UpdateRecorder) -> None:
     """Note the calls that are no mistakes by themselves, but may explain a difference."""
     measured: set[int] = set()
     prepared: set[int] = set()

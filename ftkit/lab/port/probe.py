@@ -34,7 +34,7 @@ from ftkit.lab.port import files
 from ftkit.lab.port.buffers import has_own_buffers, keep_buffers
 from ftkit.lab.port.loops import watch_calls, watch_loops
 from ftkit.lab.port.queues import watch_queues
-from ftkit.lab.port.recorder import Recorder, samples_of
+from ftkit.lab.port.recorder import UpdateRecorder, samples_of
 from ftkit.lab.port.records import (
     AGAIN,
     COMPLETE,
@@ -45,8 +45,8 @@ from ftkit.lab.port.records import (
     STOP,
     TRAINERS,
     UNREGISTERED,
-    Kind,
-    Plan,
+    RunKind,
+    RunPlan,
     Update,
     checkpoint_of,
 )
@@ -75,18 +75,20 @@ _ADAPTERS = ("transformers", "accelerate", "lightning/fabric", "lightning")
 _STAY = 3
 """How many updates a restarted replica makes before it leaves for good, if the job is long enough."""
 _LONGEST_PAUSE_S = 4.0
-_RECOVERIES = (Kind.KILL, Kind.LOSS, Kind.AWAY)
+_RECOVERIES = (RunKind.KILL, RunKind.LOSS, RunKind.AWAY)
 """The runs that have both a fault and the check's seeds."""
 
 
-class Probe(Recorder, Feature):
+class Probe(UpdateRecorder, Feature):
     """Adds the job's step and state to the records of a ported script, and injects the fault."""
 
-    def __init__(self, plan: Plan, process: int, log: Path) -> None:
+    def __init__(self, plan: RunPlan, process: int, log: Path) -> None:
         super().__init__(plan, process, log)
         self._folder = log.parent
         # The first replica is the writer, but its buffers are needed for an exact comparison.
-        victims = {Kind.KILL: 1, Kind.ABSENCE: 0, Kind.AWAY: 0} if plan.groups > 1 else {Kind.LOSS: 0}
+        victims = (
+            {RunKind.KILL: 1, RunKind.ABSENCE: 0, RunKind.AWAY: 0} if plan.groups > 1 else {RunKind.LOSS: 0}
+        )
         self._is_victim = process // plan.ranks == victims.get(plan.kind)
         self._is_restart = (self._folder / "killed").exists()
         self._averages = Averages()
@@ -114,7 +116,7 @@ class Probe(Recorder, Feature):
             (torch.optim.lr_scheduler.ReduceLROnPlateau, "step", "num_plateau_steps"),
         ):
             self.count(owner, name, field)
-        if self.plan.kind is Kind.UNDISTURBED:
+        if self.plan.kind is RunKind.UNDISTURBED:
             surround(LibraryCheck, "harmful", self._check_all_objects)
             surround(torch.amp.GradScaler, "scale", self._scale)
             watch_loops(self)
@@ -140,7 +142,7 @@ class Probe(Recorder, Feature):
         if not driver.joined:
             self.has_joined = True
             loader_interface(self._manager).add_feature(self)
-            if self._is_restart and self.plan.kind is Kind.ABSENCE:
+            if self._is_restart and self.plan.kind is RunKind.ABSENCE:
                 (self._folder / "ready").touch()
                 _wait((self._folder / "return").exists)
         original(driver)
@@ -148,7 +150,7 @@ class Probe(Recorder, Feature):
     def _draw(self, original: Callable[..., Any], loader: object) -> Any:
         self.update.num_draws += 1
         batch = self.draw_prepared(original, loader)
-        if self.plan.kind in (Kind.UNDISTURBED, Kind.AWAY):
+        if self.plan.kind in (RunKind.UNDISTURBED, RunKind.AWAY):
             self.update.dealt += samples_of(batch)
         return batch
 
@@ -178,7 +180,7 @@ class Probe(Recorder, Feature):
     def _note_variables(self) -> None:
         """Also log them at once after a restart, because the peers may refuse this replica's update."""
         super()._note_variables()
-        if self._is_after_fault and (self._is_restart or self.plan.kind is Kind.LOSS):
+        if self._is_after_fault and (self._is_restart or self.plan.kind is RunKind.LOSS):
             self._write(is_attempt=True)
 
     def _note_event(self, event: TimelineEvent) -> None:
@@ -188,9 +190,13 @@ class Probe(Recorder, Feature):
         """Summarize the state."""
         plan, step = self.plan, loader_interface(self._manager).current_step()
         self.update.has_own_buffers = plan.groups > 1 and has_own_buffers(self._manager)
-        if self.update.has_own_buffers and step == plan.fault_step and plan.kind in (Kind.KILL, Kind.LOSS):
-            path = self._folder.with_name(Kind.KILL.name.lower()) / f"{step}-{self.update.process}.buffers"
-            keep_buffers(self._manager, path, is_restart=self._is_restart or plan.kind is Kind.LOSS)
+        if (
+            self.update.has_own_buffers
+            and step == plan.fault_step
+            and plan.kind in (RunKind.KILL, RunKind.LOSS)
+        ):
+            path = self._folder.with_name(RunKind.KILL.name.lower()) / f"{step}-{self.update.process}.buffers"
+            keep_buffers(self._manager, path, is_restart=self._is_restart or plan.kind is RunKind.LOSS)
         self._summary = summarize(
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )
@@ -213,15 +219,15 @@ class Probe(Recorder, Feature):
         if not self._is_victim or step < plan.fault_step:
             return
         has_stayed = self._num_updates >= _STAY or step >= max(plan.updates_before)
-        if plan.kind is Kind.AWAY or (0 <= plan.leave_step <= step and has_stayed):
+        if plan.kind is RunKind.AWAY or (0 <= plan.leave_step <= step and has_stayed):
             self._tell(LEFT)
             os._exit(0)  # The peers see a death, but the launcher restarts nothing.
         if not self._is_restart:
             # The run for the total loss resumes from this checkpoint and these files.
-            if plan.kind is Kind.LOSS or (plan.kind is Kind.KILL and not plan.is_early):
+            if plan.kind is RunKind.LOSS or (plan.kind is RunKind.KILL and not plan.is_early):
                 _wait(lambda: checkpoint_of(self._folder, plan.fault_step))
                 if self.update.process == plan.ranks:
-                    files.snapshot(self._folder)
+                    files.backup(self._folder)
             self._tell("killed")
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -236,7 +242,7 @@ class Probe(Recorder, Feature):
         overdue = self._summary.step - self.plan.return_step
         is_short = self._manager.num_participants() < self._manager.settings.planned_replicas
         if (
-            self.plan.kind is Kind.ABSENCE
+            self.plan.kind is RunKind.ABSENCE
             and overdue >= 0
             and is_short
             and not (self._folder / LEFT).exists()
@@ -303,7 +309,7 @@ def _exit_on_request(folder: Path, launcher: int) -> None:
     os._exit(0)
 
 
-def _watch_files(folder: Path, recorder: Recorder) -> None:
+def _watch_files(folder: Path, recorder: UpdateRecorder) -> None:
     """Note each file before the script changes it. Writers in C++ and Rust raise no audit events."""
 
     def save(original: Callable[..., None], obj: object, f: object, *args: Any, **kwargs: Any) -> None:
@@ -346,15 +352,15 @@ def main() -> None:
     del sys.argv[:2]
     if (folder / LEFT).exists():  # The launcher has taken the exit of a replica's ranks for a failure.
         return
-    plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=Plan)
+    plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=RunPlan)
     environ = child_environment()
     process = int(environ.get(REPLICA_INDEX, 0)) * plan.ranks + int(environ.get("RANK", 0))
     log = folder / f"{process}-{os.getpid()}.jsonl"
     log.touch()
     threading.Thread(target=_exit_on_request, args=(folder, os.getppid()), daemon=True).start()
-    is_restart = (folder / "killed").exists() or (plan.kind is Kind.LOSS and plan.groups > 1)
+    is_restart = (folder / "killed").exists() or (plan.kind is RunKind.LOSS and plan.groups > 1)
     who = "the restarted replica" if is_restart else "replica"
-    recorder = (Recorder if plan.kind is Kind.REFERENCE else Probe)(plan, process, log)
+    recorder = (UpdateRecorder if plan.kind is RunKind.REFERENCE else Probe)(plan, process, log)
     recorder.install()
     _watch_files(folder, recorder)
     use_script_path()
@@ -367,7 +373,7 @@ def main() -> None:
             log.with_suffix(".error").write_text(f"{who} {process // plan.ranks} {_describe(error)}")
             raise
     recorder.end()
-    if plan.kind is Kind.REFERENCE:  # gloo may hang at the exit if the script has left its group open.
+    if plan.kind is RunKind.REFERENCE:  # gloo may hang at the exit if the script has left its group open.
         os._exit(0)
 
 

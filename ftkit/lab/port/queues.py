@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 import torch
 
-from ftkit.lab.port.recorder import Recorder
+from ftkit.lab.port.recorder import UpdateRecorder
 from ftkit.lab.port.torch_inside import surround, surround_builtin
 from ftkit.runtime.step.passes import Passes
 
 
-def watch_queues(recorder: Recorder) -> None:
+def watch_queues(recorder: UpdateRecorder) -> None:
     """Set `Update.num_gathered` and `Update.queue_places` in the records of this process."""
 
     def gather(original: Callable[..., None], passes: Passes, num_rows: int, own_start: int) -> None:

@@ -29,7 +29,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from ftkit.lab.port.generators import GENERATORS
 from ftkit.lab.port.logs import OpenFiles
-from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Kind, Plan, Update
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, RunKind, RunPlan, Update
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.lab.port.variables import attributes_of, script_objects, script_variables
@@ -48,10 +48,10 @@ _LOGGED = 8
 """How many numbers a collective may combine only for a log."""
 
 
-class Recorder:
+class UpdateRecorder:
     """Appends one `Update` per optimizer step to the file `log`, and blocks at the plan's limit."""
 
-    def __init__(self, plan: Plan, process: int, log: Path) -> None:
+    def __init__(self, plan: RunPlan, process: int, log: Path) -> None:
         self.plan = plan
         self.update = Update(process=process)
         """The record of the next update."""
@@ -88,16 +88,16 @@ class Recorder:
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
-        if self.plan.kind is not Kind.ABSENCE:
+        if self.plan.kind is not RunKind.ABSENCE:
             GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
         if not self.plan.has_own_seeds:
             control_loaders(self._on_batch)
-        elif self.plan.kind is Kind.ABSENCE:
+        elif self.plan.kind is RunKind.ABSENCE:
             self._follow_seeds(random, random.getstate, "setstate")
             self._follow_seeds(
                 np.random, lambda: np.random.get_state(legacy=False)["state"]["key"].tolist(), "set_state"
             )
-        if self.plan.kind is Kind.REFERENCE:
+        if self.plan.kind is RunKind.REFERENCE:
             for name in COLLECTIVES:
                 surround(dist, name, self._communicate)
         if self.plan.seeds:
@@ -210,7 +210,11 @@ class Recorder:
             # The script or its framework may have changed these since the start.
             torch.use_deterministic_algorithms(True, warn_only=not self.plan.is_strict)
             torch.backends.cudnn.benchmark = False
-            if not self.update.variables and self.plan.kind not in (Kind.REFERENCE, Kind.ABSENCE, Kind.AWAY):
+            if not self.update.variables and self.plan.kind not in (
+                RunKind.REFERENCE,
+                RunKind.ABSENCE,
+                RunKind.AWAY,
+            ):
                 self._note_variables()
             self.update.samples += samples_of(self._delivered)
             self._delivered = []
@@ -233,7 +237,7 @@ class Recorder:
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._depth += 1
-        is_compared = self.plan.has_reference and self.plan.kind in (Kind.UNDISTURBED, Kind.REFERENCE)
+        is_compared = self.plan.has_reference and self.plan.kind in (RunKind.UNDISTURBED, RunKind.REFERENCE)
         if is_compared and self._depth == 1:
             self.update.incoming = _gradients(optimizer).sketch
 
@@ -259,7 +263,7 @@ class Recorder:
         self._write()
         if update.index + 1 >= self.plan.limit:
             threading.Event().wait()
-        if self.plan.kind is Kind.ABSENCE:
+        if self.plan.kind is RunKind.ABSENCE:
             # This run tests the script's own seeds. Equal seeds now give equal batches, even if one process
             # has drawn more numbers than the other, for example in an evaluation.
             torch.manual_seed(zlib.crc32(str(torch.initial_seed()).encode()))

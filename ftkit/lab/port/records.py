@@ -45,7 +45,7 @@ Value: TypeAlias = str | Fingerprint
 Values: TypeAlias = dict[str, Value]
 
 
-class Kind(enum.Enum):
+class RunKind(enum.Enum):
     """The runs of a check. The values are shown to the user."""
 
     UNDISTURBED = "undisturbed"
@@ -59,10 +59,10 @@ class Kind(enum.Enum):
     STAND_IN = "one for all"
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What the processes of one run must do."""
 
-    kind: Kind = Kind.UNDISTURBED
+    kind: RunKind = RunKind.UNDISTURBED
     limit: int
     """The number of updates after which the run ends."""
     groups: int = 2
@@ -88,13 +88,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_own_seeds(self) -> bool:
         """Whether the steps use the seeds of the script or of `planned_batch`, and not the check's."""
-        return self.kind in (Kind.ABSENCE, Kind.PLANNED, Kind.STAND_IN)
+        return self.kind in (RunKind.ABSENCE, RunKind.PLANNED, RunKind.STAND_IN)
 
     @property
     def processes(self) -> range:
         """The processes that train to the end of the run."""
-        first = self.kind in (Kind.ABSENCE, Kind.AWAY)
-        return range(first * self.ranks, (1 if self.kind is Kind.STAND_IN else self.groups) * self.ranks)
+        first = self.kind in (RunKind.ABSENCE, RunKind.AWAY)
+        return range(first * self.ranks, (1 if self.kind is RunKind.STAND_IN else self.groups) * self.ranks)
 
     @property
     def name(self) -> str:
@@ -217,10 +217,10 @@ class Update(msgspec.Struct, kw_only=True):
         self.extended |= attempt.extended
 
 
-class Run(msgspec.Struct, kw_only=True):
+class PortRun(msgspec.Struct, kw_only=True):
     """The result of one run."""
 
-    plan: Plan
+    plan: RunPlan
     updates: dict[tuple[int, int], Update] = {}
     """The updates by index and process. The last attempt at an update counts."""
     ends: dict[int, Update] = {}

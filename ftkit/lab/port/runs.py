@@ -30,12 +30,12 @@ from ftkit.lab.port.compare import MIN_UPDATES, choose_early_fault, choose_fault
 from ftkit.lab.port.comparisons.absence import survivor_has_ended
 from ftkit.lab.port.comparisons.common import NUMBER
 from ftkit.lab.port.comparisons.coverage import draws_at_random
-from ftkit.lab.port.findings import Finding, Verdict
-from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, Kind, Plan, Run, Update, checkpoint_of
+from ftkit.lab.port.findings import Finding, Gravity
+from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, PortRun, RunKind, RunPlan, Update, checkpoint_of
 from ftkit.launcher.gpus import visible_gpus
 from ftkit.launcher.guardian import die_with_parent, kill, processes
 
-Result: TypeAlias = tuple[Run, list[Finding]]
+Result: TypeAlias = tuple[PortRun, list[Finding]]
 
 LOG = "output.log"
 _NO_CHECKPOINT = "the previous run has left no checkpoint"
@@ -54,7 +54,7 @@ _EXPECTED = re.compile(
 
 
 @dataclass(frozen=True, kw_only=True)
-class Check:
+class PortCheck:
     """The runs of one script. A script is a Python file or `-m module`, with its arguments."""
 
     script: Sequence[str]
@@ -67,8 +67,8 @@ class Check:
     patience_s: float
     settings: Mapping[str, object]
     """The user's settings, which the script's arguments override."""
-    on_progress: Callable[[Run], None]
-    _repeated: list[Run] = field(default_factory=list)
+    on_progress: Callable[[PortRun], None]
+    _repeated: list[PortRun] = field(default_factory=list)
     """The second undisturbed run, once a difference has called for it."""
 
     def results(self, limit: int) -> Iterator[Result]:
@@ -77,7 +77,9 @@ class Check:
         Raises:
             ConfigError: the script is too short for a fault, or the reference needs more GPUs.
         """
-        plan = Plan(limit=limit, groups=self.groups, ranks=self.nproc or 1, shares_devices=not self.devices)
+        plan = RunPlan(
+            limit=limit, groups=self.groups, ranks=self.nproc or 1, shares_devices=not self.devices
+        )
         base = self._run(replace(plan, has_reference=bool(self.reference)))
         if base.length < MIN_UPDATES and not base.error:
             raise ConfigError(
@@ -95,7 +97,7 @@ class Check:
         counts = {update.step: update.index for update in reversed(base.of_process(0))}
         plan = replace(base.plan, fault_step=step, updates_before=counts)
         # With one group, every fault is a total loss, after which the launcher restarts the group.
-        plan = replace(plan, kind=Kind.KILL if self.groups > 1 else Kind.LOSS)
+        plan = replace(plan, kind=RunKind.KILL if self.groups > 1 else RunKind.LOSS)
         yield from self._judged(base, self._run(plan, checkpoint_every=step))
         if self.groups > 1:
             yield from self._with_survivors(base, plan)
@@ -105,46 +107,49 @@ class Check:
                 base, self._run(plan, checkpoint_every=early if self.groups == 1 else 0, checkpoint_keep=1)
             )
 
-    def _with_stand_in(self, plan: Plan) -> Iterator[Result]:
+    def _with_stand_in(self, plan: RunPlan) -> Iterator[Result]:
         """Yield the results of the planned replicas and of one in their place, both with ftkit's seeds."""
-        planned = self._run(replace(plan, kind=Kind.PLANNED), min_replicas=1)
+        planned = self._run(replace(plan, kind=RunKind.PLANNED), min_replicas=1)
         if planned.error:
             yield planned, judge(planned, planned)
             return
         waits: dict[str, Any] = {"join_timeout": 5, "rendezvous_timeout": None}  # The others never come.
-        run = self._run(replace(plan, kind=Kind.STAND_IN), min_replicas=1, **waits)
+        run = self._run(replace(plan, kind=RunKind.STAND_IN), min_replicas=1, **waits)
         yield run, judge(planned, run)
 
-    def _with_survivors(self, base: Run, plan: Plan) -> Iterator[Result]:
+    def _with_survivors(self, base: PortRun, plan: RunPlan) -> Iterator[Result]:
         """Yield the results of the runs that follow the kill of `plan` in a job of several groups."""
         step, counts = plan.fault_step, plan.updates_before
         # That checkpoint precedes the kill, so no further processes have to start only to be killed.
         if checkpoint := checkpoint_of(self.folder_of(plan), step):
             yield from self._judged(
-                base, self._run(replace(plan, kind=Kind.LOSS), resume_from=str(checkpoint))
+                base, self._run(replace(plan, kind=RunKind.LOSS), resume_from=str(checkpoint))
             )
         else:
-            yield Run(plan=replace(plan, kind=Kind.LOSS)), [Finding(Verdict.INCONCLUSIVE, _NO_CHECKPOINT)]
+            yield (
+                PortRun(plan=replace(plan, kind=RunKind.LOSS)),
+                [Finding(Gravity.INCONCLUSIVE, _NO_CHECKPOINT)],
+            )
         # Fewer replicas may need more steps for the same data.
-        plan = replace(plan, kind=Kind.ABSENCE, limit=plan.limit * (1 + base.has_ended))
+        plan = replace(plan, kind=RunKind.ABSENCE, limit=plan.limit * (1 + base.has_ended))
         plan = replace(plan, return_step=step + len(counts) // 8, leave_step=max(counts) - len(counts) // 6)
         run = self._run(plan, min_replicas=self.groups - 1)
         if run.has_ended and not survivor_has_ended(run):  # The script has stopped earlier this time.
             run = self._run(replace(plan, leave_step=step), min_replicas=self.groups - 1)
         yield run, judge(base, run)
         if not (run.error or draws_at_random(base) or base.updates[0, 0].has_planned_batch):
-            plan = replace(plan, kind=Kind.AWAY, fault_step=base.updates[1, 0].step or 1)
+            plan = replace(plan, kind=RunKind.AWAY, fault_step=base.updates[1, 0].step or 1)
             run = self._run(plan, min_replicas=self.groups - 1)
             yield run, judge(base, run)
 
-    def _judged(self, base: Run, run: Run) -> Iterator[Result]:
+    def _judged(self, base: PortRun, run: PortRun) -> Iterator[Result]:
         """Yield the result of a run. If it is not ok, first measure the noise in a second undisturbed run."""
-        if not (self._repeated or run.error) and judge(base, run)[0].verdict <= Verdict.INCONCLUSIVE:
-            self._repeated.append(self._run(replace(base.plan, kind=Kind.REPEATED)))
+        if not (self._repeated or run.error) and judge(base, run)[0].verdict <= Gravity.INCONCLUSIVE:
+            self._repeated.append(self._run(replace(base.plan, kind=RunKind.REPEATED)))
             yield self._repeated[0], judge(base, self._repeated[0])
         yield run, judge(base, run, *self._repeated)
 
-    def _run_reference(self, base: Run) -> Run:
+    def _run_reference(self, base: PortRun) -> PortRun:
         updates = [*base.updates.values()]
         needed, count = self.groups * base.plan.ranks, len(visible_gpus(child_environment()))
         if updates[0].is_on_gpu and 0 < count < needed:
@@ -159,11 +164,11 @@ class Check:
                 seeds.setdefault(update.index, {})[update.process] = update.seed
         # The reference needs no help with a seed that is common to all processes.
         seeds = {index: own for index, own in seeds.items() if len(set(own.values())) > 1}
-        plan = replace(base.plan, kind=Kind.REFERENCE, seeds=seeds)
+        plan = replace(base.plan, kind=RunKind.REFERENCE, seeds=seeds)
         # Otherwise Accelerate runs each process alone on the CPU.
         return self._run(plan, {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"})
 
-    def folder_of(self, plan: Plan) -> Path:
+    def folder_of(self, plan: RunPlan) -> Path:
         """Return the folder of a run."""
         return self.folder / ("early" if plan.is_early else plan.kind.name.lower())
 
@@ -173,7 +178,7 @@ class Check:
             kill(pid)
         for path in self.folder.glob(f"*/{PLAN}"):
             shutil.rmtree(path.parent / CHECKPOINTS, ignore_errors=True)
-            files.delete_snapshot(path.parent)
+            files.delete_backup(path.parent)
 
     def _forced(self, folder: Path) -> dict[str, object]:
         """Return the settings that keep a run apart from the user's job. None stands for the default."""
@@ -202,15 +207,15 @@ class Check:
             "catch_up": False,
         }
 
-    def _command(self, plan: Plan, folder: Path, env: dict[str, str]) -> list[object]:
+    def _command(self, plan: RunPlan, folder: Path, env: dict[str, str]) -> list[object]:
         """Return the module that starts a run with its arguments, and add the run's GPUs to `env`."""
-        if plan.kind is Kind.REFERENCE:
+        if plan.kind is RunKind.REFERENCE:
             return [
                 *("torch.distributed.run", "--nproc-per-node", self.groups * plan.ranks),
                 *("--master-addr", "127.0.0.1", "--master-port", free_port()),
                 *("--no-python", "--", sys.executable, "-m", "ftkit.lab.port.probe", folder, *self.reference),
             ]
-        groups, devices = 1 if plan.kind is Kind.STAND_IN else self.groups, self.devices
+        groups, devices = 1 if plan.kind is RunKind.STAND_IN else self.groups, self.devices
         # A Trainer that sees several GPUs would spread its replica over them, with a larger batch.
         if not devices and len(gpus := visible_gpus(env)) >= plan.ranks:
             devices = plan.ranks
@@ -219,10 +224,10 @@ class Check:
             *("ftkit.cli.main", "launch", "--groups", groups, "--devices-per-group", devices),
             *(("--nproc-per-group", self.nproc) if self.nproc else ()),
             *("--restart-delay", 0.05, "--", Path(__file__).with_name("stand_in.py"), os.getpid()),
-            *(int(plan.kind is not Kind.UNDISTURBED), folder, *self.script),
+            *(int(plan.kind is not RunKind.UNDISTURBED), folder, *self.script),
         ]
 
-    def _run(self, plan: Plan, variables: Mapping[str, str] = {}, **forced: object) -> Run:
+    def _run(self, plan: RunPlan, variables: Mapping[str, str] = {}, **forced: object) -> PortRun:
         """Run the script from the user's files, with deterministic kernels if torch has all that it needs."""
         folder = self.folder_of(plan)
         shutil.rmtree(folder, ignore_errors=True)
@@ -231,11 +236,11 @@ class Check:
         env = {**_VARIABLES, **variables, **environment(self.settings)}
         env[FORCED] = json.dumps(self._forced(folder) | forced)
         argv = [sys.executable, "-m", *self._command(plan, folder, env)]
-        run = Run(plan=plan)
+        run = PortRun(plan=plan)
         with contextlib.ExitStack() as stack:
             stack.callback(files.undo, folder)
             if "resume_from" in forced:  # The script may read what it had written before the loss.
-                files.restore_snapshot(self.folder_of(replace(plan, kind=Kind.KILL)), folder)
+                files.restore_backup(self.folder_of(replace(plan, kind=RunKind.KILL)), folder)
             command = Command(argv, folder / LOG, env, preexec_fn=die_with_parent())
             stack.callback(_stop, command, folder)
             run.error = self._follow(run, command, folder)
@@ -247,7 +252,7 @@ class Check:
             return self._run(replace(plan, is_strict=False), variables, **forced)
         return run
 
-    def _follow(self, run: Run, command: Command, folder: Path) -> str:
+    def _follow(self, run: PortRun, command: Command, folder: Path) -> str:
         """Collect the updates of a run until it ends, and return its error or an empty string."""
         plan = run.plan
         offsets: dict[Path, int] = {}

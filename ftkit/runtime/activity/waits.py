@@ -21,7 +21,7 @@ A source takes no lock, because a hung thread might hold it.
 """
 
 
-class Waiting(NamedTuple):
+class WaitReading(NamedTuple):
     """One reading of all waits."""
 
     num_operations: int
@@ -48,12 +48,12 @@ class Waits:
         finally:
             self._regrouping_since = None
 
-    def read(self) -> Waiting:
+    def read(self) -> WaitReading:
         """Return the current waits. Any thread may call this method."""
         regrouping = self._regrouping_since
         found = [regrouping, *(since for source in self.sources for since in source())]
         times = [since for since in found if since is not None]
-        return Waiting(len(times), min(times, default=math.inf), regrouping is not None)
+        return WaitReading(len(times), min(times, default=math.inf), regrouping is not None)
 
     def note_long(self) -> None:
         """Record that a collective has been waiting long for other replicas."""

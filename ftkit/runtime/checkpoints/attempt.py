@@ -29,8 +29,8 @@ from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Reason
-from ftkit.runtime.checkpoints.membership import Membership
-from ftkit.runtime.checkpoints.origin import Origin
+from ftkit.runtime.checkpoints.membership import Attendance
+from ftkit.runtime.checkpoints.origin import CheckpointOrigin
 
 logger = logging.getLogger(__name__)
 
@@ -62,12 +62,12 @@ class Directory:
     settings: Settings
     store: CheckpointStore
     claim: Claim
-    membership: Membership
+    membership: Attendance
     training: int = 0
     """The index of the current training, in a script that runs several in sequence."""
     is_trial: bool = False
     """Whether that training is a trial of a search, which has a directory of its own."""
-    origin: Origin = field(default_factory=Origin)
+    origin: CheckpointOrigin = field(default_factory=CheckpointOrigin)
 
     def lineage(self) -> Lineage:
         """Return the lineage of the running state. This may read the directory."""
@@ -93,7 +93,7 @@ class Assignment:
     """
 
 
-class Attempt:
+class SaveAttempt:
     """One rank's part in writing one checkpoint."""
 
     def __init__(self, directory: Directory, assignment: Assignment, share: Share) -> None:

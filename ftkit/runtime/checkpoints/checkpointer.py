@@ -17,7 +17,7 @@ from ftkit.checkpoint.limits import LEAST_S, limited
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
 from ftkit.core.checkpoints import (
-    Schedule,
+    SaveSchedule,
     has_missed_resume,
     has_no_state,
     is_result_stored,
@@ -35,7 +35,7 @@ from ftkit.runtime.checkpoints.claim import Claim, Owner
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
 from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
-from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
@@ -107,13 +107,15 @@ class Checkpointer(Feature):
         self._claim = Claim(
             store, settings.job, self._publish, lambda why: quorums.tell_keeper(CheckpointReport(outage=why))
         )
-        self.membership = Membership(quorums)
+        self.membership = Attendance(quorums)
         directory = Directory(
             settings, store, self._claim, self.membership, training.index, training.is_trial
         )
         self._origin = directory.origin
         self.joiner = JoinerCheck(directory, quorums)
-        self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
+        self.schedule = SaveSchedule(
+            settings.checkpoint_every, settings.checkpoint_interval, time.monotonic()
+        )
         self.contents = Contents(registry, settings.job, loop, ownership)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         parts = (directory, quorums, self.contents, self._saver)

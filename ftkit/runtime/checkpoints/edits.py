@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor
 from ftkit.errors import JobMismatch
 from ftkit.runtime.state.digest import checksum, plain_tensors
 from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistry
-from ftkit.runtime.state.structure.edits import Comparison, facts_of
+from ftkit.runtime.state.structure.edits import StructureEdits, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
 from ftkit.runtime.state.tree import tensors_in, walk
 from ftkit.telemetry.audible import AboutResult
@@ -69,7 +69,7 @@ class Edits:
         state, found = self._match_names(saved, live), None
         theirs, own = state.pop(STRUCTURE, None), live.get(STRUCTURE)
         if theirs is not None and own is not None:
-            found = Comparison(theirs, own, self._start)
+            found = StructureEdits(theirs, own, self._start)
             self._kept += ["torch.compile"] * found.compiles_differently + _listed(found.kept)
             self._overridden += _listed(found.overridden)
             self.adds_tensors |= bool(found.buffers)
@@ -104,7 +104,7 @@ class Edits:
         self.adds_tensors = bool(_addresses(added))
         return {**state, STRUCTURE: saved.get(STRUCTURE)}
 
-    def _fit(self, saved: Any, live: Any, found: Comparison | None) -> Any:
+    def _fit(self, saved: Any, live: Any, found: StructureEdits | None) -> Any:
         """Adapt the state dicts of all modules and optimizers in `saved`, and compare those of schedulers."""
         if saved is live:
             return saved
@@ -252,8 +252,8 @@ def _fit_module(saved: Any, live: Any, buffers: Sequence[str]) -> Any:
 def _fit_optimizer(saved: Any, live: Any, names: Sequence[Sequence[Sequence[Sequence[str]]]]) -> Any:
     """Return an optimizer's state dict for the parameters that the script's optimizer has.
 
-    `names` is `Comparison.groups`. The state dict is matched with an optimizer by the sizes of its groups. If
-    that is ambiguous, torch matches the parameters by position or refuses them.
+    `names` is `StructureEdits.groups`. The state dict is matched with an optimizer by the sizes of its
+    groups. If that is ambiguous, torch matches the parameters by position or refuses them.
     """
     theirs, own = saved["param_groups"], live["param_groups"]
     if len(theirs) != len(own):

@@ -18,7 +18,7 @@ import msgspec
 
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.lineage import Lineage
-from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.parts import HostParts
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config.paths import escape_path
 from ftkit.core.model import BROKEN, Version
@@ -45,7 +45,7 @@ _TROUBLE = (CheckpointError, TransportError, OSError)
 class Hosts:
     """One rank's access to the parts on its group's hosts."""
 
-    def __init__(self, parts: Parts, quorums: Quorums, contents: Contents) -> None:
+    def __init__(self, parts: HostParts, quorums: Quorums, contents: Contents) -> None:
         self._parts = parts
         self._quorums = quorums
         self._contents = contents

@@ -25,7 +25,7 @@ An answer may never come if the keeper is being restarted.
 _numbers = itertools.count(1)
 
 
-class Membership:
+class Attendance:
     """Checks which replicas are still in the job, by asking the process that watches etcd (the keeper).
 
     Any thread may call the methods.

@@ -6,7 +6,7 @@ from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 
 
-class Origin:
+class CheckpointOrigin:
     """The checkpoint from which the running state descends.
 
     A replica that joins a running job reads no checkpoint. It receives `stamp` from its peers, and looks the

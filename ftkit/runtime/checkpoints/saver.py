@@ -19,11 +19,11 @@ from ftkit.checkpoint.manifest import rank_name
 from ftkit.checkpoint.retention import KEEP_EVERY
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, checkpoint_name
-from ftkit.core.checkpoints import Schedule
+from ftkit.core.checkpoints import SaveSchedule
 from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
-from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, WriteResult
+from ftkit.runtime.checkpoints.attempt import Assignment, Directory, SaveAttempt, WriteResult
 from ftkit.runtime.checkpoints.contents import DIRECTORY, Collected, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
 from ftkit.runtime.checkpoints.switch import INNER
@@ -47,7 +47,7 @@ class Saver:
     """Writes the checkpoints of one rank. Storage errors are logged, not raised."""
 
     def __init__(
-        self, directory: Directory, quorums: Quorums, contents: Contents, schedule: Schedule
+        self, directory: Directory, quorums: Quorums, contents: Contents, schedule: SaveSchedule
     ) -> None:
         self._directory = directory
         self._settings = directory.settings
@@ -69,7 +69,7 @@ class Saver:
         """
         self.diverged: set[str] = set()
         """The ids of the replicas that must not write, because their final state differs from the others'."""
-        self._attempt: Attempt | None = None
+        self._attempt: SaveAttempt | None = None
         self._thread: threading.Thread | None = None
         self._overdue_at = math.inf
         self.staged = threading.Event()
@@ -113,8 +113,8 @@ class Saver:
 
     def _prepare(
         self, state: Collected, writers: Sequence[QuorumMember], reason: Reason, salt: str = ""
-    ) -> Attempt:
-        """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.
+    ) -> SaveAttempt:
+        """Work out which part of `state` this rank writes, and return the `SaveAttempt` that will write it.
 
         `writers` are the replicas that divide the work. Each of them computes the same name for the
         checkpoint without communicating. A replica that stops before an epoch's head has another state than
@@ -155,7 +155,7 @@ class Saver:
             differing=state.differing,
             name=rank_name(settings.group_rank, copies) if self._is_among(writers[:1]) else "",
         )
-        return Attempt(self._directory, assignment, share)
+        return SaveAttempt(self._directory, assignment, share)
 
     def _is_among(self, entries: Sequence[QuorumMember]) -> bool:
         return any(entry.replica_id == self._settings.replica_id for entry in entries)
@@ -201,7 +201,7 @@ class Saver:
         self._thread.start()
 
     def _run(
-        self, attempt: Attempt, staging: Staging, previous: threading.Thread | None, began: float
+        self, attempt: SaveAttempt, staging: Staging, previous: threading.Thread | None, began: float
     ) -> None:
         changed: set[str] = set()
         try:
@@ -254,7 +254,7 @@ class Saver:
                 self._fail(attempt.assignment.version, StorageError(why))
 
     def stop(self, *, has_failed: bool = False) -> None:
-        """Tell the background checkpoint to stop waiting for other replicas; see `Attempt.stop`."""
+        """Tell the background checkpoint to stop waiting for other replicas; see `SaveAttempt.stop`."""
         if self._attempt is not None:
             self._attempt.stop(has_failed=has_failed)
 
@@ -354,7 +354,7 @@ class Saver:
             time.sleep(_POLL_S)
         return WriteResult.LOST
 
-    def _write(self, attempt: Attempt, patience_s: float, began: float) -> WriteResult:
+    def _write(self, attempt: SaveAttempt, patience_s: float, began: float) -> WriteResult:
         if self._agree(WriteResult.LOST if attempt.write() else WriteResult.FAILED) is WriteResult.FAILED:
             attempt.discard()
             self._conclude(attempt, WriteResult.FAILED, began)
@@ -402,7 +402,7 @@ class Saver:
 
     # -- reporting -------------------------------------------------------------------------------------
 
-    def _conclude(self, attempt: Attempt, outcome: WriteResult, began: float) -> None:
+    def _conclude(self, attempt: SaveAttempt, outcome: WriteResult, began: float) -> None:
         assignment, seconds = attempt.assignment, time.monotonic() - began
         if outcome is WriteResult.COMMITTED:
             self.saved = max(self.saved, assignment.version)
@@ -424,7 +424,7 @@ class Saver:
         elif attempt.error is not None and not self._was_given_up(attempt):
             self._fail(assignment.version, attempt.error)
 
-    def _was_given_up(self, attempt: Attempt) -> bool:
+    def _was_given_up(self, attempt: SaveAttempt) -> bool:
         """Return whether a write lacks its files because the peers of a lost writer have deleted them."""
         quorum, writers = attempt.assignment.quorum, attempt.assignment.writers
         has_vanished = isinstance(getattr(attempt.error, "__context__", None), FileNotFoundError)

@@ -19,15 +19,15 @@ from msgspec.structs import replace
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.leftovers import describe_leftovers, locked
 from ftkit.checkpoint.limits import GLANCE_S, LEAST_S
-from ftkit.checkpoint.manifest import Manifest, rank_name
-from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.manifest import CheckpointManifest, rank_name
+from ftkit.checkpoint.parts import HostParts
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, checkpoint_name
 from ftkit.config.scrub import scrub
-from ftkit.core.checkpoints import Schedule
+from ftkit.core.checkpoints import SaveSchedule
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
-from ftkit.core.snapshots import Cycle, NewestSnapshot, Stage, copied_parts, writers_of
+from ftkit.core.snapshots import Cycle, NewestSnapshot, SnapshotStage, copied_parts, writers_of
 from ftkit.errors import CheckpointError, ConfigError, StorageError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
@@ -53,7 +53,7 @@ class Snapshots(Feature):
         quorums: Quorums,
         contents: Contents,
         saver: Saver,
-        schedule: Schedule,
+        schedule: SaveSchedule,
         stalling: Callable[[], AbstractContextManager[None]],
     ) -> None:
         settings = self._settings = directory.settings
@@ -64,7 +64,7 @@ class Snapshots(Feature):
         self._saver = saver
         self._schedule = schedule
         self._stalling = stalling
-        self._parts = Parts(settings.snapshot_dir, directory.store.location, settings.replica_id)
+        self._parts = HostParts(settings.snapshot_dir, directory.store.location, settings.replica_id)
         self._in_use = ExitStack()
         self._occupy()
         self._has_looked = False
@@ -85,7 +85,7 @@ class Snapshots(Feature):
         self._staged = threading.Event()
         self._staged.set()
         self._unstable: set[str] = set()
-        self._previous: Manifest | None = None
+        self._previous: CheckpointManifest | None = None
         """This rank's last finite part, which tells a new infinity from one that is there on purpose."""
 
     def _occupy(self) -> None:
@@ -121,12 +121,12 @@ class Snapshots(Feature):
 
     def save_status(self) -> SaveStatus:
         """Return whether a snapshot is due."""
-        return SaveStatus.DUE if self._cycle.stage is Stage.DUE else SaveStatus.NONE
+        return SaveStatus.DUE if self._cycle.stage is SnapshotStage.DUE else SaveStatus.NONE
 
     def before_step(self) -> None:
         """Begin a snapshot that is due, unless a stored checkpoint begins in this step."""
         rank = self._quorums.rank
-        if self._cycle.stage is not Stage.DUE or self._schedule.due:
+        if self._cycle.stage is not SnapshotStage.DUE or self._schedule.due:
             return
         if rank.phase is Phase.READY and rank.role.may_serve and not rank.loop.place:
             self._cycle.begin(rank.version, time.monotonic())
@@ -251,9 +251,9 @@ class Snapshots(Feature):
         if reduced.group[0]:
             self._given_up.set()
         ended = self._cycle.count(reduced.job, time.monotonic(), failed=bool(reduced.group[0]))
-        if ended is Stage.WRITING and self._addresses:
+        if ended is SnapshotStage.WRITING and self._addresses:
             self._start(self._copy)
-        elif ended is Stage.COPYING:
+        elif ended is SnapshotStage.COPYING:
             self._quorums.record("snapshot", saved=self._cycle.complete.step)
             self._report = NewestSnapshot(step=self._cycle.complete.step, time=time.time())
             self._quorums.tell_keeper(self._report)
@@ -261,7 +261,7 @@ class Snapshots(Feature):
     def close(self) -> None:
         """Stop serving. Free the host's memory if the state is in storage, or with peers that train on."""
         self._given_up.set()
-        if self._thread.is_alive() and self._cycle.stage is Stage.WRITING:
+        if self._thread.is_alive() and self._cycle.stage is SnapshotStage.WRITING:
             self._thread.join(self._settings.timeout)
         if self._transport is not None:
             self._transport.close()

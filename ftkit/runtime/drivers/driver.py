@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from ftkit.core.rank import Fault
+from ftkit.core.rank import GiveUpReason
 from ftkit.core.role import Role
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.runtime.activity.loading import time_loaders
@@ -135,7 +135,7 @@ class StepDriver:
         """
         if self.is_local:
             raise FtkitError(_IS_LOCAL)
-        if not (self._step.started or self._step.is_dry):
+        if not (self._step.started or self._step.is_uncounted):
             self._loop.begin()
             if not has_joined:
                 self.join()
@@ -155,7 +155,7 @@ class StepDriver:
         """Ask all replicas whether the current step has succeeded, and return True if they commit it."""
         num_buckets = self._step.passes.num_buckets
         self._step.passes.end()
-        is_counted = not (self._step.is_dry or self._step.rank.role is Role.REHEARSING)
+        is_counted = not (self._step.is_uncounted or self._step.rank.role is Role.REHEARSING)
         if self._step.passes.planned.may_lack and is_counted:
             self._step.passes.planned.check_step(is_first=not self.current_step())
         is_late = self._step.passes.num_buckets > num_buckets and self._step.has_peers
@@ -210,9 +210,9 @@ class StepDriver:
             self.in_commit_hooks = False
 
     @contextmanager
-    def dry_run(self) -> Iterator[None]:
+    def uncounted_step(self) -> Iterator[None]:
         """Begin a step that is not committed and that the peers do not see, and drop it after the block."""
-        with self._step.dry():
+        with self._step.uncounted():
             self.start_step()
             yield
             if self._step.started:
@@ -246,7 +246,7 @@ class StepDriver:
     def _limit_drops(self, limit: int, *, at_end: bool) -> None:
         """Raise `StepFailed` if the script has dropped more than `limit` batches in the failed step."""
         if why := self._step.drops.excess(limit, at_end=at_end):
-            self._step.rank.give_up(Fault.FAILS, why)
+            self._step.rank.give_up(GiveUpReason.FAILS, why)
             self.give_step_up(why)
             self.join(may_rehearse=False)  # It saves the state, and raises the error.
 

@@ -16,13 +16,13 @@ from contextlib import contextmanager
 import torch
 
 from ftkit.core.model import BROKEN, Version
-from ftkit.core.rank import FINISHED, Fault, Phase
+from ftkit.core.rank import FINISHED, GiveUpReason, Phase
 from ftkit.errors import Aborted, ConfigError, GroupError, HealError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.activity.lateness import Lateness
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
-from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
@@ -103,7 +103,7 @@ class Peers(Feature):
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
         self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
-        self.registered = Membership(quorums).registered
+        self.registered = Attendance(quorums).registered
         self.start_timer = driver.start_timer
         self.note_merge = driver.note_merge
         self.registered_modules = state.objects.modules
@@ -364,7 +364,7 @@ class Peers(Feature):
         Raise GroupError if the current set of replicas (the quorum) has ended.
         """
         try:
-            # Use the long timeout, because a replica may be running an evaluation before its snapshot.
+            # Use the long timeout, because a replica may be running an evaluation before its capture.
             return self._connections.votes.total(value, timeout_s=self._quorum_timeout_s)
         except GroupError as error:
             self._step.fail(error)
@@ -419,7 +419,7 @@ class Peers(Feature):
         ):
             why = f"{num_dropped} updates of {self.name} in a row were not finite (check_gradients)"
             why += "" if shares_data else ". Either its data or its device is bad"
-            self._rank.give_up(Fault.SICK if shares_data else Fault.FAILS, why)
+            self._rank.give_up(GiveUpReason.SICK if shares_data else GiveUpReason.FAILS, why)
             raise GroupError(why)
 
     def settle(self, version: Version, apply_round: Callable[[], bool]) -> bool:

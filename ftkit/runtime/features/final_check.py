@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from ftkit.core.drift import Held, choose, digest_of
+from ftkit.core.drift import HeldState, choose, digest_of
 from ftkit.errors import GroupError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import first_line
@@ -66,7 +66,7 @@ class FinalCheck(Feature):
             quorums.record("drifted", members=drifted, kept=kept)
             self._state.divergence.members = drifted
 
-    def _gather(self, *, finite: bool = True) -> list[Held]:
+    def _gather(self, *, finite: bool = True) -> list[HeldState]:
         """Return the hash of each member's parameters and optimizer state, in rank order."""
         quorums = self._quorums
         own = (
@@ -74,8 +74,8 @@ class FinalCheck(Feature):
             quorums.rank.drift.held(quorums.comparer.digest_tensors(), finite=finite),
         )
         parts = quorums.connections.votes.all_gather(msgspec.json.encode(own))
-        found: dict[str, Held] = {}
-        for name, held in (msgspec.json.decode(part, type=tuple[str, Held]) for part in parts):
+        found: dict[str, HeldState] = {}
+        for name, held in (msgspec.json.decode(part, type=tuple[str, HeldState]) for part in parts):
             if found.setdefault(name, held) != held:  # The ranks of that group hold copies that differ.
                 found[name] = held._replace(digest=digest_of([found[name].digest, held.digest]))
         return [found[member] for member in quorums.members()]

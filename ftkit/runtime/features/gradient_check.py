@@ -18,14 +18,14 @@ from typing import Any
 import msgspec
 
 from ftkit.core.model import FRESH, Quorum, Record
-from ftkit.core.rank import OTHERS, Fault
+from ftkit.core.rank import OTHERS, GiveUpReason
 from ftkit.core.triage import (
     WARM_UP,
     Action,
     Data,
-    Finding,
     Measurement,
     Recent,
+    StepFinding,
     Triage,
     combine,
     suspects_of,
@@ -100,7 +100,9 @@ class GradientCheck(Feature):
         holders = self._quorums.members() if rank.plan.version == FRESH else rank.plan.sources
         action, names, _ = self._triage.met(reduced, holders)
         if names and action is Action.RETIRE:
-            rank.dismiss(names, Fault.FAILS, f"the gradients of {', '.join(names)} stay bad; {action.value}")
+            rank.dismiss(
+                names, GiveUpReason.FAILS, f"the gradients of {', '.join(names)} stay bad; {action.value}"
+            )
         elif names:
             why = f"{', '.join(names)} keeps computing bad gradients, and its peers do not (check_gradients)"
             self._probation = dict(
@@ -108,7 +110,7 @@ class GradientCheck(Feature):
             )
             if self._name in names and self._quorums.settings.group_rank == 0:
                 self._quorums.log_event("sick", why, replica=self._name)
-            rank.dismiss(names, Fault.SICK, why)
+            rank.dismiss(names, GiveUpReason.SICK, why)
 
     def save_entries(self) -> Mapping[str, object]:
         """Return the recent norms and the verdicts, so that a resumed job judges as this one does."""
@@ -171,7 +173,9 @@ class GradientCheck(Feature):
         for loader in self._loaders() if finding.action is Action.SKIP else ():
             loader.skip_batches_of(finding.names)
         self._quorums.fail(FtkitError(why))
-        self._step.rank.dismiss(tuple(reports) if finding.action is Action.GIVE_UP else (), Fault.FAILS, why)
+        self._step.rank.dismiss(
+            tuple(reports) if finding.action is Action.GIVE_UP else (), GiveUpReason.FAILS, why
+        )
         return False
 
     def _loaders(self) -> list[DrawnBatches]:
@@ -206,7 +210,7 @@ class GradientCheck(Feature):
             ranks[name].append(report)
         return {name: combine(reports) for name, reports in ranks.items()}
 
-    def _announce(self, finding: Finding, reports: Mapping[str, Measurement]) -> str:
+    def _announce(self, finding: StepFinding, reports: Mapping[str, Measurement]) -> str:
         """Log and record a finding, and return its description."""
         action, names, _ = finding
         norm = suspects_of(reports)[names[0]]
@@ -233,7 +237,7 @@ class GradientCheck(Feature):
         batches = (loader.describe_batches_of(names) for loader in self._loaders())
         return "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
 
-    def _count_update(self, finding: Finding, reports: Mapping[str, Measurement]) -> None:
+    def _count_update(self, finding: StepFinding, reports: Mapping[str, Measurement]) -> None:
         """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
         self._num_skips = self._num_skips + 1 if finding.overflows else 0
         if not finding.overflows:

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from ftkit.core.goodput import NUM_FIELDS, Disruption, Ledger, Totals
+from ftkit.core.goodput import NUM_FIELDS, Disruption, TimeAccount, Totals
 from ftkit.core.model import Quorum
 from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
 from ftkit.keeper import messages as msg
@@ -64,7 +64,7 @@ class Meter(Feature):
         self._quorums, self._fraction, self._leave = quorums, fraction, leave
         self._num_bad_steps = 0
         self._settings, self._timer = quorums.settings, quorums.timer
-        self._ledger, self._own = Ledger(), OwnTimes()
+        self._ledger, self._own = TimeAccount(), OwnTimes()
         self._detector, self._policy = Detector(), DrainPolicy()
         self._inner: deque[list[float]] | None = None
         """With LocalSGD or DiLoCo, the times of each optimizer step since the last synchronization.

@@ -41,7 +41,7 @@ class StepInterface:
         Otherwise it runs without peers and is undone, so nothing may be learned from it, and repeating it
         does not help.
         """
-        return not (self._step.is_dry or self._step.rank.role is Role.REHEARSING)
+        return not (self._step.is_uncounted or self._step.rank.role is Role.REHEARSING)
 
     @property
     def copies(self) -> int:

@@ -150,7 +150,7 @@ class WrapperInterface(StepInterface):
         """Return whether the script's all-reduce follows a step. Otherwise make sure that one is running."""
         step = self._step
         self._allreduce_begins |= not step.begun_by
-        if step.started or step.is_dry or self._allreduce_begins or self._driver.is_local:
+        if step.started or step.is_uncounted or self._allreduce_begins or self._driver.is_local:
             self.need_step()
             return False
         if not self._has_reduced_between:

@@ -8,5 +8,5 @@
 
 The stages are features, and only save time. Correctness rests on the heal that follows them
 (`quorum/healing.py`), which also serves members that have missed a step or have diverged. The heal may
-leave the optimizer's large tensors to a stream during the joiner's first step (`stream.py`).
+leave the optimizer's large tensors to a late transfer during the joiner's first step (`stream.py`).
 """

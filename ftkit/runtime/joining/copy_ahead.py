@@ -31,7 +31,7 @@ from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, PACE, PROBE, Answer, Pace
+from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, PACE, PROBE, Answer, JobPace
 from ftkit.runtime.joining.frozen import checksum_s, frozen_weights, sample_hashes
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
@@ -73,7 +73,7 @@ class Copy(NamedTuple):
     num_loops_left: int
     """How many loops over epochs or steps the peer's script had left."""
     is_exact: bool
-    """Whether the copy is a consistent snapshot of `version`."""
+    """Whether the copy is exactly the state of `version`."""
 
 
 class StoredState(Protocol):
@@ -201,12 +201,12 @@ class CopyAhead(Feature):
             logger.debug(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
         return True
 
-    def _measure(self, live: LiveState, source: msg.Source, trained_bytes: int) -> Conditions | None:
+    def _measure(self, live: LiveState, source: msg.LiveSource, trained_bytes: int) -> Conditions | None:
         """Return the highest measurements of all ranks, or None if the source has not answered a rank."""
-        pace, s_per_byte, missing_bytes, frozen = Pace(), 0.0, 0, frozen_weights(self._state)
+        pace, s_per_byte, missing_bytes, frozen = JobPace(), 0.0, 0, frozen_weights(self._state)
         try:
             if self._healer.downloads:  # These ranks share the link now as they would in a transfer.
-                pace = msgspec.msgpack.decode(live.transport.ask(source.address, PACE), type=Pace)
+                pace = msgspec.msgpack.decode(live.transport.ask(source.address, PACE), type=JobPace)
                 present = compress(frozen, map(set(pace.frozen).__contains__, sample_hashes(frozen)))
                 missing_bytes = max(trained_bytes, live.nbytes - sum(one.nbytes for one in present))
                 began = time.monotonic()
@@ -250,7 +250,7 @@ class CopyAhead(Feature):
         )
         return stages
 
-    def _ask(self, live: LiveState, source: msg.Source, question: str) -> Answer | None:
+    def _ask(self, live: LiveState, source: msg.LiveSource, question: str) -> Answer | None:
         """Wait for a peer's outline, or return None if the peer does not send one."""
         with suppress(TransportError, msgspec.MsgspecError):
             while (raw := live.transport.ask(source.address, question)) == LATER and not self._must_stop():
@@ -264,7 +264,9 @@ class CopyAhead(Feature):
         return self._stopping or bool(self._mailbox.fatal or self._rank.leaving)
 
     @contextmanager
-    def _downloading(self, live: LiveState, source: msg.Source) -> Iterator[tuple[TransferReport, _Fetch]]:
+    def _downloading(
+        self, live: LiveState, source: msg.LiveSource
+    ) -> Iterator[tuple[TransferReport, _Fetch]]:
         """Yield a report, and a fetch from `source` that feeds it and ends when this replica must stop."""
 
         def update(progress: Progress) -> None:
@@ -277,7 +279,7 @@ class CopyAhead(Feature):
             yield report, partial(fetch, source.address, deadline_s=limit_s, progress=update, verify=False)
 
     def _receive(
-        self, live: LiveState, source: msg.Source, answer: Answer, own: object
+        self, live: LiveState, source: msg.LiveSource, answer: Answer, own: object
     ) -> tuple[object, int, int]:
         """Return the peer's state, and the numbers of bytes that were sent and that were already present."""
         with self._downloading(live, source) as (report, fetch):
@@ -366,7 +368,7 @@ class CopyAhead(Feature):
                 self._rank.resume(FRESH)
                 self._mailbox.wake()
 
-    def _refresh(self, live: LiveState, source: msg.Source) -> None:
+    def _refresh(self, live: LiveState, source: msg.LiveSource) -> None:
         """Download what has changed in the tensors that are not trained. The others change in every step."""
         into = {
             name: memory for name, memory in live.memories().items() if memory.data_ptr() not in self._trained
@@ -379,12 +381,12 @@ class CopyAhead(Feature):
         if report.last is not None and (moved := report.last.bytes_done - report.last.bytes_kept):
             self._record_copy(source, moved, report.last.bytes_kept, report.last.elapsed_s)
 
-    def _record_copy(self, source: msg.Source, moved: int, kept: int, seconds: float) -> None:
+    def _record_copy(self, source: msg.LiveSource, moved: int, kept: int, seconds: float) -> None:
         self._quorums.record(
             "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
         )
 
-    def _choose_source(self) -> msg.Source | None:
+    def _choose_source(self) -> msg.LiveSource | None:
         """Ask the keeper for a training replica to copy from. After a failure, choose another one."""
         mailbox = self._mailbox
         mailbox.sources = None

@@ -36,7 +36,7 @@ NEXT, AGAIN = "next", "again"
 The number of a step asks for that step's outline.
 """
 PACE, PROBE = "pace", "probe"
-"""The questions for the members' `Pace`, and for zeros that measure the link. Both are answered at once.
+"""The questions for the members' `JobPace`, and for zeros that measure the link. Both are answered at once.
 
 `PROBE` is followed by the number of bytes that the joiner lacks.
 """
@@ -53,7 +53,7 @@ LATE_S, LATE_STEPS = 1.0, 3
 """A source refuses if its last step boundary is this many seconds plus this many usual steps ago."""
 
 
-class Pace(NamedTuple):
+class JobPace(NamedTuple):
     """What a rank tells a joiner about the job's steps. `Conditions` explains the fields."""
 
     num_members: int = 0
@@ -111,11 +111,13 @@ class CopySource(Feature):
         """Return the median duration of the latest steps, or 0 if it is unknown."""
         return statistics.median_low(self._steps_s.copy() or [0.0])
 
-    def _pace(self) -> Pace:
+    def _pace(self) -> JobPace:
         step_s = self._step_s()
         work_s = min(step_s, statistics.median_low(self._work_s.copy() or [0.0]))
         warm_up_s = max(0.0, self._first_work_s - work_s)
-        return Pace(len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled, self._frozen)
+        return JobPace(
+            len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled, self._frozen
+        )
 
     def _answer_to(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""

@@ -1,8 +1,8 @@
 """Send the optimizers' moments to the joiners during the first step's passes, instead of in the heal.
 
-The members decide on such a stream in their greeting, and any of them can refuse. The heal then moves
+The members decide on such a late transfer in their greeting, and any of them can refuse. The heal then moves
 everything else, so that a joiner computes a real gradient. Before their ballots, all members wait for the
-stream, so the sources do not update the tensors that they serve (invariant I23). A script that reads
+transfer, so the sources do not update the tensors that they serve (invariant I23). A script that reads
 `optimizer.state` earlier waits there, on a source too, because it may be about to change the moments.
 
 A joiner's state counts as incomplete until then (I5). If the quorum fails first, the joiner heals again, and
@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 POLL_S = 0.1
 """The seconds between two questions whether the moments have arrived.
 
-No single wait is long, so the usual time limits still find a member that hangs during a long stream.
+No single wait is long, so the usual time limits still find a member that hangs during a long transfer.
 """
 _ARRIVED = b"arrived"
 _INCOMPLETE = (
@@ -50,7 +50,7 @@ _INCOMPLETE = (
 
 
 class MomentStream(Feature):
-    """One rank's part in the streams of moments, as a source or as a joiner."""
+    """One rank's part in the late transfers of moments, as a source or as a joiner."""
 
     in_local_training = False
 
@@ -58,15 +58,15 @@ class MomentStream(Feature):
         self._transport, self._state, self._step = transport, state, step
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
         self._is_agreed = False
-        """Whether the members of the current quorum have decided to stream."""
+        """Whether the members of the current quorum have decided on a late transfer."""
         self._records: Mapping[str, Record] = {}
         self._quorum: Quorum | None = None
-        """The quorum whose stream has begun, until the members have voted on its end."""
+        """The quorum whose transfer has begun, until the members have voted on its end."""
         self._readers: list[str] = []
         """The addresses of the ranks that may download from this one."""
         self._download: Task | None = None
         self._arrived = ""
-        """The name of the last stream that this rank has received completely."""
+        """The name of the last transfer that this rank has received completely."""
         self._hooks = ExitStack()
         self._ending = threading.RLock()
         self._waiting_since: float | None = None
@@ -91,7 +91,7 @@ class MomentStream(Feature):
         return Moments(optimizers, owners, lambda: self._state.in_callback)
 
     def nbytes(self) -> int:
-        """Return how many bytes this rank would receive in a stream, as far as it can tell by itself."""
+        """Return how many bytes this rank would receive in a transfer, as far as it can tell by itself."""
         return self._measure(self._lasting_refusal, Moments.nbytes)
 
     def _measure(self, refusal: Callable[[Moments], str], measure: Callable[[Moments], int]) -> int:
@@ -121,7 +121,7 @@ class MomentStream(Feature):
         if why := self._lasting_refusal(moments):
             return why
         if self._has_failed or self._is_off:
-            return "an earlier stream has failed"
+            return "an earlier transfer has failed"
         if self._rank.question or self._rank.lacks_members or self._state.rewind.is_repeated():
             return "no step follows at once"
         if self._quorums.features.any_has(SaveStatus.DUE):
@@ -151,7 +151,7 @@ class MomentStream(Feature):
 
     @contextmanager
     def _around_heal(self) -> Iterator[None]:
-        """Leave the moments out of the heal in the block, and then begin to stream them."""
+        """Leave the moments out of the heal in the block, and then begin their transfer."""
         plan, records = self._rank.plan, self._records
         assert plan is not None, "a heal follows a plan"
         if not self._is_agreed or plan.drifted or forwarders(routes_of(plan, records)):
@@ -258,7 +258,7 @@ class MomentStream(Feature):
         return self._quorum is not None and self._quorum is self._rank.quorum and not self._rank.error
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
-        """Wait until `is_done()` or the quorum has failed, and then end this rank's part in the stream."""
+        """Wait until `is_done()` or the quorum has failed, and then end this rank's part in the transfer."""
         with self._ending:
             quorum, self._waiting_since = self._quorum, time.monotonic()
             until = self._waiting_since + self._settings.heal_timeout
@@ -291,7 +291,7 @@ class MomentStream(Feature):
         self._is_off |= bool(self._rank.error)  # The members that do not wait here may have timed out.
 
     def _is_unneeded(self) -> bool:
-        assert self._quorum is not None, "the stream runs"
+        assert self._quorum is not None, "the transfer runs"
         if self._download is not None and not self._download.wait(POLL_S):
             return False
         try:
@@ -310,14 +310,14 @@ class MomentStream(Feature):
                 raise HealError(_INCOMPLETE)
 
     def prepare(self, *, may_block: bool) -> bool:
-        """End the stream of an earlier quorum, before a heal or a checkpoint uses the tensors."""
+        """End the transfer of an earlier quorum, before a heal or a checkpoint uses the tensors."""
         if may_block and self._quorum is not self._rank.quorum:
             self.end()
             self._quorum = None
         return False
 
     def before_exit(self, *, ended: bool) -> None:
-        """Complete the stream if training has ended before its step."""
+        """Complete the transfer if training has ended before its step."""
         if ended and self._quorum is not None:
             self._use()
 

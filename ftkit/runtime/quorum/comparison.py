@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from ftkit.config import Settings
-from ftkit.core.drift import Held, choose, digest_of
+from ftkit.core.drift import HeldState, choose, digest_of
 from ftkit.core.rank import Rank
 from ftkit.errors import GroupError
 from ftkit.runtime.quorum.connections import Connections
@@ -135,7 +135,7 @@ class Comparer:
         votes = self._connections.votes
         own = rank.drift.held(self.digest() * rank.is_up_to_date, finite=self._state.is_finite())
         parts = self._together(partial(votes.all_gather, timeout_s=self._timeout_s), json.dumps(own).encode())
-        held = [Held(*json.loads(part)) for part in parts]
+        held = [HeldState(*json.loads(part)) for part in parts]
         first, right = votes.rank - self._settings.group_rank, choose(held)
         is_right = [one.digest == right for one in held[first : first + self._settings.group_world_size]]
         if any(is_right) and not all(is_right) and self._state.is_equal_on_ranks:

@@ -11,7 +11,7 @@ from typing import NoReturn
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
-from ftkit.core.rank import FINISHED, ITERATION_S, Fault, Phase
+from ftkit.core.rank import FINISHED, ITERATION_S, GiveUpReason, Phase
 from ftkit.errors import (
     AlreadyFinished,
     GroupError,
@@ -115,24 +115,30 @@ class Departure:
         """
         rank, own = self._rank, self._settings.replica_id
         try:
-            fault = Fault(*self._connections.agree([rank.fault]))
+            fault = GiveUpReason(*self._connections.agree([rank.fault]))
         except GroupError as error:
             self.end_with_group(error)
-        if fault is Fault.NONE:
+        if fault is GiveUpReason.NONE:
             return
         rank.give_up(fault, f"another rank of the group has given up: {rank.failed}")
         rank.give_step_up()
         if in_step:
             return
-        if fault is Fault.FAILS:  # The peers may give up too, so the last committed state must be saved.
+        if (
+            fault is GiveUpReason.FAILS
+        ):  # The peers may give up too, so the last committed state must be saved.
             self._tell_keeper(ev.Leaving(False))
             for feature in self._features:
                 feature.before_exit(ended=False)
-        errors = {Fault.SICK: ReplicaSick, Fault.DISAGREES: StateDiffers, Fault.FAILS: StepFailed}
+        errors = {
+            GiveUpReason.SICK: ReplicaSick,
+            GiveUpReason.DISAGREES: StateDiffers,
+            GiveUpReason.FAILS: StepFailed,
+        }
         self.give_up(errors[fault], rank.gave_up)
-        if fault is Fault.SICK:
+        if fault is GiveUpReason.SICK:
             raise ReplicaSick(f"{rank.gave_up}. Test the devices of {own} before you restart it there")
-        if fault is Fault.DISAGREES:
+        if fault is GiveUpReason.DISAGREES:
             raise StateDiffers(own, differing(), why=rank.gave_up)
         raise StepFailed(f"{own}: {rank.gave_up} (max_retries={self._settings.max_retries})") from cause
 

@@ -22,7 +22,7 @@ from transport.state.manifest import Manifest, TensorEntry, dump, parse
 from transport.state.tensors import memory_of, memory_view
 
 SMALL_STATE = 16 << 20
-"""The size in bytes up to which a state is copied as a consistent snapshot."""
+"""The size in bytes up to which a state is copied at one moment."""
 
 
 class Outline(msgspec.Struct, frozen=True):

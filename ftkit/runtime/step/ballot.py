@@ -14,16 +14,16 @@ from ftkit.runtime.feature import Feature, Numbers
 class FeatureBallot:
     """The numbers that all features add to one vote.
 
-    A vote has two rounds. The first is an all-reduce across the replica groups, and the second is an
+    A vote has two exchanges. The first is an all-reduce across the replica groups, and the second is an
     all-reduce within each group.
     """
 
     def __init__(self, features: Sequence[Feature]) -> None:
         self._parts: dict[Feature, Numbers] = {}
         self._within: list[int] = []
-        """This rank's own integers for the second round."""
+        """This rank's own integers for the second exchange."""
         self.across: list[int] = []
-        """The integers for the first round."""
+        """The integers for the first exchange."""
         self.position = 0
         """The sum of the features' data positions."""
         self.digest = 0
@@ -41,7 +41,7 @@ class FeatureBallot:
             self.covered += part.covered
 
     def within(self, across: Sequence[int]) -> list[int]:
-        """Return the integers for the second round, given the result of the first."""
+        """Return the integers for the second exchange, given the result of the first."""
         if across == self.across:
             return self._within
         first = iter(across)
@@ -52,7 +52,7 @@ class FeatureBallot:
         return found
 
     def results(self, across: Sequence[int], within: Sequence[int]) -> Iterable[tuple[Feature, Numbers]]:
-        """Return each feature with its part of the results of both rounds."""
+        """Return each feature with its part of the results of both exchanges."""
         if across == self.across and within == self._within:  # In most steps, all ranks send the same.
             return self._parts.items()
         first, second = iter(across), iter(within)

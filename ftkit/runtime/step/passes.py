@@ -19,7 +19,7 @@ from ftkit.runtime.step.planned import PlannedBatch
 from ftkit.runtime.step.updates import Updates
 
 
-class Replica(Protocol):
+class Averager(Protocol):
     """A wrapper that averages the gradients of some parameters during the backward pass."""
 
     parameters: Set[torch.Tensor]
@@ -96,7 +96,7 @@ class Passes:
         """
         self._drops: list[Callable[[], None]] = []
         """The callbacks that run when the script discards gradients of the current step."""
-        self.replicas: list[Replica] = []
+        self.replicas: list[Averager] = []
         self._received: tuple[int, Sequence[object]] = (0, ())
         """The metadata of the model wrappers, as last received from another replica.
 
@@ -183,13 +183,13 @@ class Passes:
         """Record that a later backward pass has reached `parameter`."""
         self.unused.pop(parameter, None)
 
-    def current_replicas(self) -> list[Replica]:
+    def current_replicas(self) -> list[Averager]:
         """Return the wrappers, after each has taken the weights that the setup has loaded into its model."""
         for replica in self.replicas:
             replica.follow_materialized()
         return [*self.replicas]
 
-    def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
+    def add_replica(self, replica: Averager, end: Callable[[], None]) -> None:
         """Register a model wrapper. Its callback `end` runs after the last backward pass of each step.
 
         A script may wrap a model again. An earlier wrapper is therefore removed if the new one covers all of
@@ -210,7 +210,7 @@ class Passes:
         """
         self._received = self.step, states
 
-    def received_for(self, replica: Replica) -> object:
+    def received_for(self, replica: Averager) -> object:
         """Return the metadata that another replica has sent for the model wrapper `replica`.
 
         Wrappers are matched by the order of their registration. The metadata is available only until the end
@@ -356,7 +356,7 @@ class Passes:
         """
         self.by_script = num_elements
 
-    def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
+    def is_of_another(self, number: int, parameter: torch.Tensor, replica: Averager) -> bool:
         """Return whether a shared parameter got its gradient only through another wrapped model.
 
         Two wrapped models may share `parameter`. The result is True if the backward pass ran through the

@@ -61,7 +61,7 @@ class TrainingStep:
         self._progress = quorums.progress
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
-        self.is_dry = False
+        self.is_uncounted = False
         """Whether steps fail on this rank alone, without any communication."""
         self.begun_by: tuple[str, ...] = ()
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
@@ -277,7 +277,7 @@ class TrainingStep:
         self.questions.begin_step()
         self.lacks_averages = False
         self.started = True
-        if self.is_dry:
+        if self.is_uncounted:
             self.collectives.fail()
             return False
         if self.rank.role is Role.REHEARSING:
@@ -310,13 +310,13 @@ class TrainingStep:
         self._is_muted = is_muted
 
     @contextmanager
-    def dry(self) -> Iterator[None]:
+    def uncounted(self) -> Iterator[None]:
         """Let the steps of the block fail without involving the protocol. Enter it between two steps."""
-        self.is_dry = True
+        self.is_uncounted = True
         try:
             yield
         finally:
-            self.is_dry = self.lacks_averages = False
+            self.is_uncounted = self.lacks_averages = False
             self.collectives.begin()
 
     def num_replicas(self) -> int:
@@ -469,7 +469,7 @@ class TrainingStep:
         """
         return (
             self.rank.role is Role.REHEARSING
-            or self.is_dry
+            or self.is_uncounted
             or self.rank.phase in (Phase.COMPARING, Phase.HEALING)
             or self.quorums.is_owed
         )
@@ -518,7 +518,7 @@ class TrainingStep:
 
         If the result is True, the caller must apply the optimizer update.
         """
-        if self.rank.role is Role.REHEARSING or self.is_dry:
+        if self.rank.role is Role.REHEARSING or self.is_uncounted:
             self.started = False
             return False
         self._progress.mark(StepPhase.VOTING)

@@ -16,7 +16,7 @@ import ftkit
 from ftkit.checkpoint.manifest import dump
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
-from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.checkpoints.staging import Staging
 from tests.checkpoint.helpers import flip
 from tests.support.resuming import Hook, backward, build, nothing, plain_torch, stored, train
@@ -445,7 +445,7 @@ def test_files_that_vanish_are_an_error_unless_the_peers_have_given_the_checkpoi
         if (path := Path(f"/proc/self/fd/{descriptor}").readlink()).suffix == ".safetensors":
             shutil.rmtree(path.parent)
             if is_excluded:
-                monkeypatch.setattr(Membership, "remaining", lambda *_: [])
+                monkeypatch.setattr(Attendance, "remaining", lambda *_: [])
 
     def save(manager: ftkit.Manager, _: object) -> None:
         monkeypatch.setattr(os, "fsync", delete_folder)

@@ -56,7 +56,7 @@ def useful(commits: Iterable[Commit]) -> list[Commit]:
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
+class KeptSteps:
     """The steps of a run that were not rolled back. `groups` is the job's full number of replicas."""
 
     steps: Sequence[Commit]

@@ -32,7 +32,7 @@ _PATIENCE_S = 200.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
+class KillRun:
     """The commits and kills of one benchmark run. The times are values of `time.monotonic()`."""
 
     commits: Sequence[Commit]
@@ -92,7 +92,7 @@ class Job:
     size: int
     """How many trainers log each step."""
 
-    def measure(self, schedule: Schedule, undisturbed_s: float, progress: Progress) -> Run:
+    def measure(self, schedule: Schedule, undisturbed_s: float, progress: Progress) -> KillRun:
         """Train without faults for `undisturbed_s` seconds, and then kill again after each recovery."""
         self._settle()
         time.sleep(self.system.first_save_s)
@@ -110,7 +110,7 @@ class Job:
             self._bring_back(host, planned.failure == "host")
             self._settle()
         until = time.monotonic()
-        return Run(commits=self.commits(), undisturbed_since=since, killed_at=killed_at, until=until)
+        return KillRun(commits=self.commits(), undisturbed_since=since, killed_at=killed_at, until=until)
 
     def _settle(self) -> None:
         """Wait until all replicas train together, and nothing else is starting."""

@@ -52,7 +52,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True, kw_only=True)
-class Life:
+class NodeLife:
     """When a node was forked, got a notice, and was taken away."""
 
     began_at: float
@@ -62,7 +62,7 @@ class Life:
     """The length of the node's whole notice in the trace."""
 
 
-class Rest(NamedTuple):
+class QuietTime(NamedTuple):
     """A time without changes, and the CPU time that all processes of the nodes have used in it."""
 
     seconds: float
@@ -75,10 +75,10 @@ class Recording:
 
     edges: list[float] = field(default_factory=list)
     """The time at which each period has begun, and the end of the last one."""
-    lives: dict[int, Life] = field(default_factory=dict)
+    lives: dict[int, NodeLife] = field(default_factory=dict)
     commits: list[Commit] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
-    rests: dict[int, list[Rest]] = field(default_factory=dict)
+    rests: dict[int, list[QuietTime]] = field(default_factory=dict)
     """The rests of each number of nodes."""
     sleep_s: float = 1.0
     """How long the workload sleeps in each step."""
@@ -87,7 +87,7 @@ class Recording:
     num_exits: int = 0
     """How often a node has exited by itself."""
 
-    def present(self, since: float, until: float) -> dict[int, Life]:
+    def present(self, since: float, until: float) -> dict[int, NodeLife]:
         """Return the nodes that have existed between two times."""
         return {n: life for n, life in self.lives.items() if life.began_at < until and life.ended_at > since}
 
@@ -179,7 +179,7 @@ def _errors_s(calm_s: dict[int, list[float]]) -> dict[int, float]:
     return {size: known.get(size, max(known.values())) / math.sqrt(len(calm_s[size])) for size in sizes}
 
 
-def _step_cpu_ms(rests: Sequence[Rest], per_node_s: float) -> float | None:
+def _step_cpu_ms(rests: Sequence[QuietTime], per_node_s: float) -> float | None:
     """Return one node's CPU time in a usual step. `per_node_s` is that step over the number of nodes."""
     seconds = sum(rest.seconds for rest in rests)
     return round(1e3 * per_node_s * sum(rest.cpu_s for rest in rests) / seconds, 1) if seconds else None

@@ -13,7 +13,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench.comparison.accounting import Commit, useful
 from ftkit.lab.bench.comparison.group_job import GroupJob
 from ftkit.lab.bench.comparison.group_systems import HOSTS, NAMES, describe
-from ftkit.lab.bench.comparison.job import Run, started
+from ftkit.lab.bench.comparison.job import KillRun, started
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.storage import HASH
 from ftkit.lab.bench.comparison.systems import System
@@ -35,7 +35,7 @@ def check(args: Namespace) -> None:
 
 def train(
     name: str, schedule: Schedule, workload: Row, args: Namespace, progress: Progress
-) -> tuple[System, Run, Row]:
+) -> tuple[System, KillRun, Row]:
     """Run one system through the timed kills, and the system "ftkit" also through the random faults."""
     # A loss depends on the time since the last save, so a few random phases would give a poor mean.
     order = sorted(schedule.kills, key=lambda kill: kill.phase)

@@ -24,7 +24,7 @@ from ftkit.lab.bench import calls
 from ftkit.lab.bench.comparison import forks
 from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.job import Job
-from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, Life, Recording, Rest, Span
+from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, NodeLife, QuietTime, Recording, Span
 from ftkit.lab.bench.comparison.trace import NOTICE_S, START_S, Node, Period
 from ftkit.lab.bench.comparison.trace_systems import TraceSystem
 from ftkit.lab.bench.figures import Progress, Row
@@ -32,7 +32,7 @@ from ftkit.lab.faults.silence import drop_packets
 from ftkit.lab.processes import cpu_s, family_of
 
 
-class Replay:
+class TraceReplay:
     """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead.
 
     `failure` says how a node is lost. With "silence" it is suspended and drops all packets. Otherwise it
@@ -84,7 +84,7 @@ class Replay:
         rest_s = missing_s + self._system.lag_s + dice.random() * self._system.cycle_s
         since, used_s = time.monotonic(), cpu_s(self._pids.values())
         time.sleep(max(0.0, min(rest_s, end - since)))
-        rests.append(Rest(seconds=time.monotonic() - since, cpu_s=cpu_s(self._pids.values()) - used_s))
+        rests.append(QuietTime(seconds=time.monotonic() - since, cpu_s=cpu_s(self._pids.values()) - used_s))
 
     def _change(self, period: Period) -> None:
         if self._failure == "notice":
@@ -120,7 +120,7 @@ class Replay:
         flags = {**self._workload, "journal": self._job.journal}
         commands = [self._system.node({**flags, "node": node.number, "number": node.slot}) for node in nodes]
         for node in nodes:
-            self._recording.lives.setdefault(node.number, Life(began_at=time.monotonic()))
+            self._recording.lives.setdefault(node.number, NodeLife(began_at=time.monotonic()))
         (pids,) = calls.call(self._job.journal.parent, [forks.NUMBER], self._job.wait, "fork", *commands)
         self._pids.update(zip(nodes, pids, strict=True))
 

@@ -12,7 +12,7 @@ import torch
 from ftkit.lab.bench.trainers.base import Trainer
 
 
-class Saving(Trainer):
+class SavingTrainer(Trainer):
     """A trainer with one checkpoint file, which a background thread replaces atomically and without fsync."""
 
     def __init__(self, flags: Any) -> None:

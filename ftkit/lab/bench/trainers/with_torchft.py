@@ -7,10 +7,10 @@ from datetime import timedelta
 from typing import Any
 
 from ftkit.lab.bench.trainers.base import read_flags
-from ftkit.lab.bench.trainers.saving import Saving
+from ftkit.lab.bench.trainers.saving import SavingTrainer
 
 
-class WithTorchft(Saving):
+class WithTorchft(SavingTrainer):
     """A replica with torchft's wrappers. Its DDP always looks for unused parameters."""
 
     def __init__(self, flags: Any) -> None:

@@ -9,10 +9,10 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from ftkit.lab.bench.trainers.base import read_flags
-from ftkit.lab.bench.trainers.saving import Saving
+from ftkit.lab.bench.trainers.saving import SavingTrainer
 
 
-class WithTorchrun(Saving):
+class WithTorchrun(SavingTrainer):
     """A rank whose failed collective raises an error, after which torchrun restarts all ranks."""
 
     def __init__(self, flags: Any) -> None:

@@ -47,7 +47,7 @@ def used_slots(average: Sequence[float], samples: Sequence[int]) -> list[int]:
     return []
 
 
-class Model(nn.Module):
+class CountingModel(nn.Module):
     """A model whose gradient begins with the node's `marks`. Further weights only enlarge the state."""
 
     def __init__(self, flags: Any) -> None:
@@ -75,7 +75,7 @@ class Counted(Workload):
 
     def __init__(self, flags: Any) -> None:
         self.flags = flags
-        self.model = Model(flags)
+        self.model = CountingModel(flags)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), amsgrad=True, fused=True)
         with flags.journal.with_name("samples").open("a+b") as file:
             file.truncate(2 * flags.groups * np.int64().nbytes)

@@ -50,7 +50,7 @@ class Dense(nn.Module):
         return x + self.weight.mean()
 
 
-class Model(nn.Module):
+class SleepingModel(nn.Module):
     """The layers, each of which sleeps for its share of the period: a third forward, and the rest backward.
 
     Each replica gives a gradient only to its own element of `marks`. The averaged gradient therefore shows
@@ -92,7 +92,7 @@ class Sleeping(Workload):
     """
 
     def __init__(self, flags: Any) -> None:
-        self.model = Model(flags, is_loaded=not flags.journal.with_name("lacks").exists())
+        self.model = SleepingModel(flags, is_loaded=not flags.journal.with_name("lacks").exists())
         weights = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
         self.optimizer = torch.optim.Adam(weights, lr=1e-4, fused=True)
         ema = AveragedModel(self.model.dense, multi_avg_fn=get_ema_multi_avg_fn())  # type: ignore[no-untyped-call]

@@ -14,11 +14,11 @@ from ftkit.lab.port.comparisons.common import (
     files_of,
 )
 from ftkit.lab.port.comparisons.evidence import size_fix
-from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed
 from ftkit.lab.port.records import (
     COMPLETE,
     LEFT,
-    Run,
+    PortRun,
     Update,
 )
 
@@ -26,7 +26,7 @@ _VARYING = re.compile(r"[^\W_]*\d[^\W_]*")
 """The words of a path that may differ between two writers, such as a time, a process id or a version."""
 
 
-def check_absence(base: Run, run: Run) -> Iterator[Finding]:
+def check_absence(base: PortRun, run: PortRun) -> Iterator[Finding]:
     """Compare the schedule of a run with smaller steps, and check the script's own seeds."""
     victim = run.of_process(0)
     survivor = run.of_process(run.plan.ranks)
@@ -45,10 +45,10 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
     if not is_planned and run.length > base.length:
         fix = advice.PLANNED
     if any("num_bad_epochs" in name for name in usual[-1].state):
-        yield Finding(Verdict.NOT_COMPARED, "the rates without a replica, because they follow the loss")
+        yield Finding(Gravity.NOT_COMPARED, "the rates without a replica, because they follow the loss")
     else:
         yield from _schedules(usual, survivor, fix, 1 - 1 / run.plan.groups)
-        yield Finding(Verdict.COMPARED, "absent replica: the rates")
+        yield Finding(Gravity.COMPARED, "absent replica: the rates")
     may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
     # If an iteration has several updates, ftkit undoes and repeats those of an interrupted one.
     has_turns = len({tuple(one.rates) for one in usual}) > 1 or any(one.is_within_iteration for one in usual)
@@ -58,19 +58,19 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
     elif run.length != base.length:
         has_longer_epochs = not (is_planned or may_repeat) and run.length > base.length
         hint = " (planned_epochs=True keeps it)" if has_longer_epochs else ""
-        yield Finding(Verdict.NOT_COMPARED, f"the number of steps without a replica{hint}")
+        yield Finding(Gravity.NOT_COMPARED, f"the number of steps without a replica{hint}")
     if len(victim) < len(before) + 2 and not first.has_loader:
         text = "the replica has returned too late to show whether it repeats its batches; use more steps"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
     yield from _fixed_queue(usual)
     if survivor_has_ended(run):
         yield from _idle_writer(base, run)
         yield from _abandoned_logs(base, run)
         yield Finding(
-            Verdict.COMPARED, "absent replica: a survivor as the writer at the end of an epoch and of the job"
+            Gravity.COMPARED, "absent replica: a survivor as the writer at the end of an epoch and of the job"
         )
     elif base.has_ended:
-        yield Finding(Verdict.INCONCLUSIVE, "the job has not ended with a survivor as the writer")
+        yield Finding(Gravity.INCONCLUSIVE, "the job has not ended with a survivor as the writer")
 
 
 def _fixed_queue(usual: list[Update]) -> Iterator[Finding]:
@@ -85,10 +85,10 @@ def _fixed_queue(usual: list[Update]) -> Iterator[Finding]:
                 f"a queue is written in slices of {rows} gathered rows, so a smaller step can make one cross "
                 f"its end; if the script handles that, check with a short queue that {rows} does not divide"
             )
-            yield Finding(Verdict.INCONCLUSIVE, text, advice.QUEUE)
+            yield Finding(Gravity.INCONCLUSIVE, text, advice.QUEUE)
 
 
-def _idle_writer(base: Run, run: Run) -> Iterator[Finding]:
+def _idle_writer(base: PortRun, run: PortRun) -> Iterator[Finding]:
     """Check that the survivor has taken over the writer's files.
 
     A model that is saved whenever it has improved proves nothing, but a log or a final model does.
@@ -105,12 +105,12 @@ def _idle_writer(base: Run, run: Run) -> Iterator[Finding]:
     has_written = _touched(survivor).keys() - common
     if written and (has_final or _asks_once(base) or any(written.values())) and not has_written:
         text = f"the survivor has become the writer, but has written no file such as {min(written)}"
-        yield Finding(Verdict.FAILED, text, advice.ASK)
+        yield Finding(Gravity.FAILED, text, advice.ASK)
     if any(one.num_saves for one in updates[1:]) and not any(one.num_saves for one in survivor):
-        yield Finding(Verdict.NOT_COMPARED, "the saves of a new writer, because it has made none")
+        yield Finding(Gravity.NOT_COMPARED, "the saves of a new writer, because it has made none")
 
 
-def _asks_once(base: Run) -> bool:
+def _asks_once(base: PortRun) -> bool:
     first, *later = base.with_end(0)
     return first.num_writer_queries > 0 and not (
         first.framework or any(one.num_writer_queries for one in later)
@@ -126,7 +126,7 @@ def _touched(updates: Iterable[Update]) -> dict[str, str]:
     }
 
 
-def _abandoned_logs(base: Run, run: Run) -> Iterator[Finding]:
+def _abandoned_logs(base: PortRun, run: PortRun) -> Iterator[Finding]:
     """Check that the survivor has continued each log of the first writer, or has begun a similar one."""
     usual, survivor = base.with_end(0), run.with_end(base.plan.ranks)
     # A name that is not alike in the two runs is random, as that of a temporary file is.
@@ -146,17 +146,17 @@ def _abandoned_logs(base: Run, run: Run) -> Iterator[Finding]:
             missing &= {path for update in usual if not update.num_saves for path in update.extended}
         if missing:
             text = f"the survivor has become the writer, but has not continued {listed(missing)}"
-            yield Finding(Verdict.FAILED, text, advice.ASK if _asks_once(base) else advice.NEW_WRITER)
+            yield Finding(Gravity.FAILED, text, advice.ASK if _asks_once(base) else advice.NEW_WRITER)
     # Another process may write the log, as with wandb, or no line was due while the survivor was the writer.
     opened = _touched(survivor)
     if paths := {path for name, path in _touched(usual[:1]).items() if name not in opened}:
         text = (
             f"files of the setup that no later writer has opened, which is wrong for a log: {listed(paths)}"
         )
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
 
 
-def survivor_has_ended(run: Run) -> bool:
+def survivor_has_ended(run: PortRun) -> bool:
     """Return whether the job has ended while its first writer was absent."""
     has_returned = any(update.is_restart for update in run.updates.values())
     return run.has_ended and "killed" in run.signals and (LEFT in run.signals or not has_returned)

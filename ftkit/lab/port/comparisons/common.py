@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from itertools import groupby
 
 from ftkit.lab.port import advice
-from ftkit.lab.port.findings import Finding, Verdict, failure, listed
+from ftkit.lab.port.findings import Finding, Gravity, failure, listed
 from ftkit.lab.port.noise import Noise, distance
 from ftkit.lab.port.records import (
     BATCH,
     SAVES,
     UNREGISTERED,
     Fingerprint,
-    Run,
+    PortRun,
     Update,
     Values,
 )
@@ -37,7 +37,7 @@ def values_of(update: Update) -> Values:
     return {**update.rates, **update.state, **update.own, **inputs, **update.trained}
 
 
-def private_values(base: Run, until: float = math.inf) -> set[str]:
+def private_values(base: PortRun, until: float = math.inf) -> set[str]:
     """Return the names of the registered values that differ between the replicas of the undisturbed run."""
     return {
         name
@@ -47,7 +47,7 @@ def private_values(base: Run, until: float = math.inf) -> set[str]:
     }
 
 
-def lost_average(base: Run, update: Update, text: str, noise: Noise) -> Iterator[Finding]:
+def lost_average(base: PortRun, update: Update, text: str, noise: Noise) -> Iterator[Finding]:
     """Blame the values that the replicas did not share. BatchNorm's statistics do not affect training."""
     private = private_values(base, update.index) - noise.too_large
     if names := {name for name in private if not STATISTICS.fullmatch(name)}:
@@ -58,20 +58,22 @@ def lost_average(base: Run, update: Update, text: str, noise: Noise) -> Iterator
         yield failure(update, text, advice.ALL_REDUCE if is_tensor else advice.METRIC)
 
 
-def files_of(run: Run, process: int, since: int = 0) -> dict[str, bool]:
+def files_of(run: PortRun, process: int, since: int = 0) -> dict[str, bool]:
     """Return `Update.written` for all updates of a process from an index on, and for its end."""
     updates = run.with_end(process)
     return {path: keeps for one in updates if one.index >= since for path, keeps in one.written.items()}
 
 
-def compare_lengths(usual: Run, run: Run, fix: str, verdict: Verdict = Verdict.FAILED) -> Iterator[Finding]:
+def compare_lengths(
+    usual: PortRun, run: PortRun, fix: str, verdict: Gravity = Gravity.FAILED
+) -> Iterator[Finding]:
     """Compare the numbers of updates of two runs."""
     if run.length != usual.length and not (run.error or usual.error) and (run.has_ended or usual.has_ended):
         ours, theirs = (one.length if one.has_ended else f"{one.length} or more" for one in (run, usual))
         yield Finding(verdict, f"the number of optimizer steps is {ours} instead of {theirs}", fix)
 
 
-def samples_by_epoch(base: Run, run: Run) -> Iterator[list[set[int]]]:
+def samples_by_epoch(base: PortRun, run: PortRun) -> Iterator[list[set[int]]]:
     """Yield the samples of two replicas in each epoch, unless a replica repeats its own samples."""
     replicas = [run.of_process(process) for process in (0, base.plan.ranks)]
     for _, updates in groupby(base.of_process(0), lambda update: update.epoch):
@@ -83,13 +85,13 @@ def samples_by_epoch(base: Run, run: Run) -> Iterator[list[set[int]]]:
             yield [*map(set, pair)]
 
 
-def overlap(base: Run, run: Run) -> int:
+def overlap(base: PortRun, run: PortRun) -> int:
     """Return how many samples two replicas share in an epoch."""
     shared = max((len(first & second) for first, second in samples_by_epoch(base, run)), default=0)
     return shared if shared >= _OVERLAP else 0
 
 
-def shared_samples(base: Run) -> Iterator[Finding]:
+def shared_samples(base: PortRun) -> Iterator[Finding]:
     """Check that the replicas divide the samples of each epoch."""
     if count := overlap(base, base):
         text = f"two replicas train on {count} equal samples in one epoch"
@@ -97,10 +99,10 @@ def shared_samples(base: Run) -> Iterator[Finding]:
             fix = advice.OWN_PART
         else:
             fix = advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
-        yield Finding(Verdict.FAILED, text, fix)
+        yield Finding(Gravity.FAILED, text, fix)
 
 
-def equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:
+def equal_streams(run: PortRun, *, are_equal: bool = True) -> set[str]:
     """Return the generators from which many steps draw, and that are equal on two replicas, or differ."""
     first, second = run.of_process(0), run.of_process(run.plan.ranks)
     # The check's own seeds soon hide the script's.
@@ -113,7 +115,9 @@ def equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:
     }
 
 
-def walk(base: Run, run: Run, repeated: Run, noise: Noise) -> Iterator[list[tuple[Update, Update]]]:
+def walk(
+    base: PortRun, run: PortRun, repeated: PortRun, noise: Noise
+) -> Iterator[list[tuple[Update, Update]]]:
     """Yield the pairs of updates of all processes, index by index, and measure the noise on the way."""
     for _, keys in groupby(sorted(base.updates), lambda key: key[0]):
         pairs = []
@@ -140,6 +144,6 @@ def data_fix(update: Update) -> str:
     )
 
 
-def miscounts(base: Run) -> bool:
+def miscounts(base: PortRun) -> bool:
     """Return whether `manager.steps` has counted other numbers than `range` would."""
     return any(update.miscounts for update in base.updates.values())

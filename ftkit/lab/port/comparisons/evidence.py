@@ -9,13 +9,13 @@ from typing import NamedTuple
 from ftkit.lab.port import advice
 from ftkit.lab.port.findings import listed
 from ftkit.lab.port.noise import error
-from ftkit.lab.port.records import Run, Update
+from ftkit.lab.port.records import PortRun, Update
 
 _STEADY, _CHANGED = 1e-4, 1e-3
 """The relative differences up to which a variable repeats without a fault, and from which it has changed."""
 
 
-class Lost(NamedTuple):
+class LostVariables(NamedTuple):
     """The script's variables that differ after a fault, and are equal in two undisturbed runs."""
 
     counters: set[str]
@@ -38,7 +38,7 @@ class Lost(NamedTuple):
         return f"; the fault has changed the script's {listed(self.names)}" if self.names else ""
 
 
-def lost_variables(base: Run, run: Run, repeated: Run, until: float = math.inf) -> Lost:
+def lost_variables(base: PortRun, run: PortRun, repeated: PortRun, until: float = math.inf) -> LostVariables:
     """Return the variables that differ up to the update `until`."""
     changed, varying = set[str](), set[str]()
     for key, usual in base.updates.items():
@@ -48,10 +48,10 @@ def lost_variables(base: Run, run: Run, repeated: Run, until: float = math.inf) 
                 name for name, one in values.items() if error(usual.variables.get(name, one), one) > bound
             }
     counters = {name for name in changed - varying if _counts(base.of_process(0), name)}
-    return Lost(counters, changed - varying - counters)
+    return LostVariables(counters, changed - varying - counters)
 
 
-def lacked_attributes(base: Run, run: Run, repeated: Run) -> str:
+def lacked_attributes(base: PortRun, run: PortRun, repeated: PortRun) -> str:
     """Return the names of the attributes that a restarted replica has not got back, as one text.
 
     An attribute that also differs without a fault, such as a time, does not count. That shows in `repeated`,
@@ -64,7 +64,7 @@ def lacked_attributes(base: Run, run: Run, repeated: Run) -> str:
     return listed(_differing(base, run.attempts[:1]) - _differing(base, steady)) if steady else ""
 
 
-def _differing(base: Run, updates: list[Update]) -> set[str]:
+def _differing(base: PortRun, updates: list[Update]) -> set[str]:
     return {
         name
         for one in updates
@@ -78,13 +78,13 @@ def _counts(updates: list[Update], name: str) -> bool:
     return "len(" not in name and 3 * sum(after > before for before, after in pairwise(values)) > len(updates)
 
 
-def reads_unprepared_loader(base: Run) -> bool:
+def reads_unprepared_loader(base: PortRun) -> bool:
     """Return whether the script trains on the batches of a torch loader, and on none of ftkit's."""
     updates = base.of_process(0)
     return any(one.is_indexed or one.samples for one in updates) and not any(one.num_draws for one in updates)
 
 
-def length_fix(base: Run) -> str:
+def length_fix(base: PortRun) -> str:
     """Return the fix for a schedule of another length than the reference's, if the script shows a cause."""
     if base.plan.groups == 1:
         return ""

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import GROSS, SOON, compare_lengths
-from ftkit.lab.port.findings import Finding, Verdict, difference, failure, percent
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, percent
 from ftkit.lab.port.noise import error
-from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Run
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, PortRun
 
 _TOLERANCE = 1e-4
 """The two runs add the same gradients in another order, so their relative difference is at most this."""
@@ -16,7 +16,7 @@ _ROUNDINGS = 8
 """Weights of a low precision may differ by this many of their rounding errors instead."""
 
 
-def check_stand_in(planned: Run, run: Run) -> Iterator[Finding]:
+def check_stand_in(planned: PortRun, run: PortRun) -> Iterator[Finding]:
     """Require the same rates, gradients and weights in each step, up to rounding.
 
     Training may amplify rounding errors. A difference is a failure only if it is early, or sudden and large.
@@ -36,9 +36,9 @@ def check_stand_in(planned: Run, run: Run) -> Iterator[Finding]:
                 yield failure(update, text, advice.OWN_BATCH)
             else:
                 text = f"step {update.step}: {text}, which rounding may have caused; check in float64"
-                yield Finding(Verdict.INCONCLUSIVE, text)
+                yield Finding(Gravity.INCONCLUSIVE, text)
             return
     yield from compare_lengths(planned, run, advice.OWN_BATCH)
     if pairs and not run.error:
         text = f"{run.plan.name}: the rates, gradients and final weights, within {percent(tolerance)}"
-        yield Finding(Verdict.COMPARED, text)
+        yield Finding(Gravity.COMPARED, text)

@@ -23,8 +23,8 @@ from ftkit.lab.port.comparisons.common import (
     values_of,
     walk,
 )
-from ftkit.lab.port.comparisons.evidence import Lost, lost_variables, reads_unprepared_loader
-from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
+from ftkit.lab.port.comparisons.evidence import LostVariables, lost_variables, reads_unprepared_loader
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed, percent
 from ftkit.lab.port.noise import Noise, error
 from ftkit.lab.port.records import (
     BATCH,
@@ -34,18 +34,18 @@ from ftkit.lab.port.records import (
     TRAINERS,
     UNREGISTERED,
     WEIGHTS,
-    Kind,
-    Run,
+    PortRun,
+    RunKind,
     Update,
     Value,
 )
 
 
-def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
+def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[Finding]:
     """Compare a run in which all replicas take part in every step, so that only noise may differ."""
-    if run.plan.kind is Kind.KILL and not run.error and _start(run) != _start(base):
+    if run.plan.kind is RunKind.KILL and not run.error and _start(run) != _start(base):
         text = "the script's own resume has loaded files of an earlier run that the check cannot undo"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
         return
     noise, private = Noise(), private_values(base)
     # A heal replaces the tensors that each replica has of its own, such as BatchNorm's statistics.
@@ -80,7 +80,7 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
             if name in (*update.trained, LATER) and not (lost.names or usual.has_own_buffers):
                 yield from lost_average(base, update, text, noise)
             # In a run with survivors, their values show whether the failed step has changed this one.
-            in_survivor = run.plan.kind is Kind.KILL and any(
+            in_survivor = run.plan.kind is RunKind.KILL and any(
                 one[1] == name and not one[3].is_restart for one in found
             )
             fix = _cause(base, name, usual, update, in_survivor, name in private)
@@ -90,37 +90,37 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
             yield failure(update, text, fix)
             return
         only_rates = True
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
     yield from _end(base, run, repeated)
     yield from _too_noisy(noise)
     last = base.of_process(0)[-1]
     if lacks_scheduler(last) and last.framework not in TRAINERS:
         text = "a scheduler is not in the state, so a fault in another step may change the rates"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
     if own := {name for name in replaced if not STATISTICS.fullmatch(name)}:
-        yield Finding(Verdict.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
+        yield Finding(Gravity.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
     has_batches = any(one.step >= run.plan.fault_step and one.batch for one in run.updates.values())
     if not has_batches:
-        yield Finding(Verdict.NOT_COMPARED, "the batches, which reach no layer as a positional argument")
+        yield Finding(Gravity.NOT_COMPARED, "the batches, which reach no layer as a positional argument")
     if not (only_rates or noise.too_large & {BATCH, GRADIENTS}):
-        if run.plan.kind is Kind.LOSS and run.has_ended:
+        if run.plan.kind is RunKind.LOSS and run.has_ended:
             yield from _missing_files(base, run, repeated, fault)
             yield from _best_score(base, fault)
         how = f"within {percent(noise.tolerance)}" if noise.of_training else "exactly"
         inputs = "rates, batches" if has_batches else "rates"
         text = f"{run.plan.name}: the {inputs}, gradients, state and hidden EMAs, {how}"
-        yield Finding(Verdict.COMPARED, text)
+        yield Finding(Gravity.COMPARED, text)
 
 
-def _end(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
+def _end(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[Finding]:
     """Check that the run has ended after the usual number of updates."""
-    verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
+    verdict = Gravity.FAILED if repeated.length == base.length else Gravity.INCONCLUSIVE
     lost = lost_variables(base, run, repeated)
     *_, last, end = base.with_end(0)
     lengths = [*Counter(update.epoch for update in base.of_process(0)).values()]
     stops_in_epoch = base.has_ended and lengths[-1] < lengths[0] and not end.evaluated
     # A survivor's own counter includes the failed step. Its peer may then train on, or wait for it in vain.
-    is_one_short = run.plan.kind is Kind.KILL and 0 in run.ends and run.ends[0].index == last.index
+    is_one_short = run.plan.kind is RunKind.KILL and 0 in run.ends and run.ends[0].index == last.index
     causes = (
         (_is_uncounted(last) and lost.names, advice.LOOP),
         (miscounts(base), advice.ITERATIONS),
@@ -133,7 +133,7 @@ def _end(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
         yield Finding(verdict, "the survivor has ended one optimizer step early", fix)
 
 
-def _evaluations(base: Run) -> list[Update]:
+def _evaluations(base: PortRun) -> list[Update]:
     """Return the writer's records in which it may have compared a score with the best one.
 
     These have an evaluation. If the check has seen none, they end an epoch, or else any step.
@@ -147,7 +147,7 @@ def _evaluations(base: Run) -> list[Update]:
     )
 
 
-def _best_score(base: Run, fault: int) -> Iterator[Finding]:
+def _best_score(base: PortRun, fault: int) -> Iterator[Finding]:
     """Say so if a resumed job would have behaved the same after it had forgotten its best score."""
     evaluations = _evaluations(base)
     most = max((update.num_saves for update in evaluations), default=0)
@@ -158,17 +158,17 @@ def _best_score(base: Run, fault: int) -> Iterator[Finding]:
             "a best score outside the state, which shows only if "
             "the first evaluation after the fault skips a save"
         )
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
 
 
 def _too_noisy(noise: Noise) -> Iterator[Finding]:
     important = noise.too_large & {BATCH, GRADIENTS, UNREGISTERED}
     if names := important or noise.too_large:
-        verdict = Verdict.INCONCLUSIVE if important else Verdict.NOT_COMPARED
+        verdict = Gravity.INCONCLUSIVE if important else Gravity.NOT_COMPARED
         yield Finding(verdict, f"values that vary too much without a fault: {listed(names)}")
 
 
-def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[Finding]:
+def _missing_files(base: PortRun, run: PortRun, repeated: PortRun, fault: int) -> Iterator[Finding]:
     """Check that a resumed job writes the files that both undisturbed runs have written after that step.
 
     A folder that was in use before the fault may get a new number, as Lightning's `version_0` does.
@@ -192,10 +192,10 @@ def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[F
     if missing:
         is_numbered = any(re.search(r"\d", path) for path in missing)
         fix = lost_variables(base, run, repeated).fix if is_numbered else ""
-        yield Finding(Verdict.FAILED, f"the resumed job has not written {listed(missing)}", fix)
+        yield Finding(Gravity.FAILED, f"the resumed job has not written {listed(missing)}", fix)
 
 
-def _start(run: Run) -> list[tuple[int, int]]:
+def _start(run: PortRun) -> list[tuple[int, int]]:
     return [(update.step, update.epoch) for update in run.of_process(0)[:1]]
 
 
@@ -208,13 +208,15 @@ def _is_uncounted(update: Update) -> bool:
     return not update.is_counted and update.framework not in TRAINERS
 
 
-def _constant_values(base: Run) -> set[str]:
+def _constant_values(base: PortRun) -> set[str]:
     """Return the values in registered dicts that never change, as in one that the script has replaced."""
     counts = Counter(name for name, _ in {item for one in base.of_process(0) for item in one.own.items()})
     return {name for name, count in counts.items() if count == 1}
 
 
-def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
+def _cause(
+    base: PortRun, name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool
+) -> str:
     """Return the fix for the value that has differed first after a fault, if the records show its cause."""
     is_rate = name in update.rates
     causes = (
@@ -230,7 +232,7 @@ def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: boo
     return next((fix for applies, fix in causes if applies), "")
 
 
-def _variable_fix(base: Run, name: str, usual: Update, update: Update, lost: Lost) -> str:
+def _variable_fix(base: PortRun, name: str, usual: Update, update: Update, lost: LostVariables) -> str:
     """Return the fix for the variables that the fault has changed, if there are any."""
     # A single pass over a prepared loader needs no other loop.
     is_one_pass = usual.num_draws and len({one.epoch for one in base.of_process(0)}) == 1

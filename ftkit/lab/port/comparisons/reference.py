@@ -22,14 +22,14 @@ from ftkit.lab.port.comparisons.common import (
     walk,
 )
 from ftkit.lab.port.comparisons.evidence import length_fix, reads_unprepared_loader, size_fix
-from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed, percent
 from ftkit.lab.port.noise import LIMIT, Noise, distance, error, size
 from ftkit.lab.port.records import (
     BATCH,
     GRADIENTS,
     WEIGHTS,
     Fingerprint,
-    Run,
+    PortRun,
     Update,
 )
 
@@ -41,12 +41,12 @@ _AVERAGES_LATE = re.compile(r"not averaged until step\(\)|step\(\) averages its 
 """ftkit's warnings about gradients that bypass the model's wrapper."""
 
 
-def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
+def check_reference(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[Finding]:
     """Compare the undisturbed port with the unported script."""
     size_of_job = base.plan.groups * base.plan.ranks
     if any(update.world_size != size_of_job for update in reference.updates.values()):
         text = f"the reference has not run distributed: it has no process group of {size_of_job} processes"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
         return
     ranks = base.plan.ranks
     ours, theirs = (files_of(run, ranks) for run in (base, reference))
@@ -58,19 +58,19 @@ def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
         paths |= {path for path in ours if NUMBER.sub("", path) in alike} | files_of(base, ranks, 1).keys()
     if paths and not is_shared:
         text = f"every replica writes files such as {min(paths)}, unlike the reference's ranks"
-        yield Finding(Verdict.FAILED, text, advice.WRITER)
+        yield Finding(Gravity.FAILED, text, advice.WRITER)
     if not overlap(base, reference):
         yield from shared_samples(base)
     if names := equal_streams(base) & equal_streams(reference, are_equal=False):
         text = f"all replicas draw the same random numbers from {listed(names)}, unlike the reference"
-        yield Finding(Verdict.FAILED, text, advice.SEED)
+        yield Finding(Gravity.FAILED, text, advice.SEED)
     yield from _evaluation(base, reference)
     if miscounts(base):
         yield from compare_lengths(reference, base, advice.ITERATIONS)
     yield from _training(base, reference, repeated)
 
 
-def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
+def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[Finding]:
     """Compare the two scripts update by update."""
     noise, worst, num_rounded, is_comparable = Noise(), 0.0, 0, True
     has_gradients = _has_averaged_gradients(reference)
@@ -81,7 +81,7 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
             if is_comparable and update.batch[:1] != usual.batch[:1]:
                 is_comparable = False
                 yield Finding(
-                    Verdict.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
+                    Gravity.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
                 )
         for update, usual in pairs[:1] if is_comparable else ():
             if has_gradients:
@@ -100,21 +100,21 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
                 elif is_comparable:
                     is_comparable = False
                     text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
-                    yield Finding(Verdict.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
-    verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
+                    yield Finding(Gravity.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
+    verdict = Gravity.FAILED if repeated.length == base.length else Gravity.INCONCLUSIVE
     yield from compare_lengths(reference, base, length_fix(base), verdict)
     if not has_gradients:
         text = f"differences below {percent(GROSS)} in the updates from equal gradients"
-        yield Finding(Verdict.NOT_COMPARED, f"{text}, because the reference's optimizer averages them")
+        yield Finding(Gravity.NOT_COMPARED, f"{text}, because the reference's optimizer averages them")
     if noise.too_large & {BATCH, GRADIENTS} or worst > LIMIT:
-        yield Finding(Verdict.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
+        yield Finding(Gravity.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
     elif is_comparable and not reference.error:
         results = ", gradients and weights" if has_gradients else " and gradients or changes of the weights"
         text = f"reference: the rates, batches, random streams{results}, within {percent(worst)}"
-        yield Finding(Verdict.COMPARED, text)
+        yield Finding(Gravity.COMPARED, text)
 
 
-def _has_averaged_gradients(reference: Run) -> bool:
+def _has_averaged_gradients(reference: PortRun) -> bool:
     """Return whether `.grad` holds the average. An optimizer that averages may leave anything there."""
     return not any(
         one.reduces_in_optimizer
@@ -123,7 +123,7 @@ def _has_averaged_gradients(reference: Run) -> bool:
     )
 
 
-def _error_of_change(reference: Run, usual: Update, update: Update) -> float:
+def _error_of_change(reference: PortRun, usual: Update, update: Update) -> float:
     """Return the error of the weights, relative to their change since their optimizer's first update.
 
     Relative to the weights themselves, any fine-tuning with a small rate would look right.
@@ -142,7 +142,7 @@ def _error_of_mean(pairs: list[tuple[Update, Update]]) -> float:
     return error(Fingerprint("reference", tuple(mean)), Fingerprint("port", pairs[0][0].incoming))
 
 
-def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
+def _evaluation(base: PortRun, reference: PortRun) -> Iterator[Finding]:
     """Check that the replicas do not all evaluate the part of the data that the reference gives to rank 0."""
     runs = [run.with_end(at) for run in (base, reference) for at in (0, base.plan.ranks)]
     for ours, other, first, second in zip(*runs, strict=False):
@@ -152,7 +152,7 @@ def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
             yield failure(ours, text, advice.EVALUATION)
 
 
-def _size_fix(base: Run, ours: float, theirs: float) -> str:
+def _size_fix(base: PortRun, ours: float, theirs: float) -> str:
     """Blame the world size for a factor, unless the script has the right one, as it does in one group."""
     groups = base.plan.groups
     if groups == 1 or any(update.has_planned_size for update in base.updates.values()):
@@ -160,7 +160,7 @@ def _size_fix(base: Run, ours: float, theirs: float) -> str:
     return size_fix(ours, theirs, groups, groups * base.plan.ranks)
 
 
-def _other_batch(base: Run, reference: Run, usual: Update, update: Update) -> Finding:
+def _other_batch(base: PortRun, reference: PortRun, usual: Update, update: Update) -> Finding:
     """Explain why the port has another batch than the reference."""
     if not update.batch:
         return failure(update, "no layer in training mode has received a batch, unlike in the reference", "")
@@ -180,13 +180,15 @@ def _other_batch(base: Run, reference: Run, usual: Update, update: Update) -> Fi
     return failure(update, text, advice.SAMPLER if ours == theirs and update.samples != usual.samples else "")
 
 
-def _lacks_collectives(base: Run, reference: Run) -> bool:
+def _lacks_collectives(base: PortRun, reference: PortRun) -> bool:
     """Return whether the reference communicates more often in some update. The first includes the setup."""
     pairs = zip(base.of_process(0)[1:], reference.of_process(0)[1:], strict=False)
     return base.plan.groups > 1 and any(ours.num_collectives < one.num_collectives for ours, one in pairs)
 
 
-def _inputs(base: Run, reference: Run, usual: Update, update: Update, noise: Noise) -> Iterator[Finding]:
+def _inputs(
+    base: PortRun, reference: PortRun, usual: Update, update: Update, noise: Noise
+) -> Iterator[Finding]:
     """Compare the rates and batches of the reference's update `usual` with the port's."""
     if update.batch[:1] != usual.batch[:1] and update.is_indexed and BATCH not in noise.too_large:
         yield _other_batch(base, reference, usual, update)
@@ -204,7 +206,7 @@ def _inputs(base: Run, reference: Run, usual: Update, update: Update, noise: Noi
         yield failure(update, text, _size_fix(base, len(update.batch), len(usual.batch)))
 
 
-def _rate_fix(base: Run, update: Update, ours: float, theirs: float) -> str:
+def _rate_fix(base: PortRun, update: Update, ours: float, theirs: float) -> str:
     if update.miscounts:
         return advice.ITERATIONS
     # Only Accelerate changes the pace of a prepared scheduler.
@@ -214,7 +216,7 @@ def _rate_fix(base: Run, update: Update, ours: float, theirs: float) -> str:
 
 
 def _other_gradient(
-    base: Run, reference: Run, usual: Update, update: Update, name: str, noise: Noise
+    base: PortRun, reference: PortRun, usual: Update, update: Update, name: str, noise: Noise
 ) -> Iterator[Finding]:
     """Explain why the port computes another gradient than the reference does from the same batch."""
     ours, theirs = update.trained[name], usual.trained[name]

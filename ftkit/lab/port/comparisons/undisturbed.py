@@ -13,18 +13,18 @@ from ftkit.lab.port.comparisons.common import (
     samples_by_epoch,
     shared_samples,
 )
-from ftkit.lab.port.findings import Finding, Verdict, failure, listed
+from ftkit.lab.port.findings import Finding, Gravity, failure, listed
 from ftkit.lab.port.noise import distance
 from ftkit.lab.port.records import (
     AGAIN,
     GRADIENTS,
     WEIGHTS,
-    Run,
+    PortRun,
     Update,
 )
 
 
-def check_alone(base: Run) -> Iterator[Finding]:
+def check_alone(base: PortRun) -> Iterator[Finding]:
     """Check the undisturbed run by itself."""
     ranks = base.plan.ranks
     first, second = (base.with_end(at) for at in (0, ranks))
@@ -47,7 +47,7 @@ def check_alone(base: Run) -> Iterator[Finding]:
         if one.has_plain_scaler and one.state and not any("_growth_tracker" in name for name in one.state):
             yield failure(one, "a GradScaler is not in the state", advice.SCALER)
     if own := (_changed(first) - _changed(second)) & private_values(base):
-        yield Finding(Verdict.FAILED, f"only the writer changes {listed(own)}", advice.ALL_CHANGE)
+        yield Finding(Gravity.FAILED, f"only the writer changes {listed(own)}", advice.ALL_CHANGE)
     # The job heals such a replica in every run alike, so no comparison shows it.
     if diverged := [update for update in (*first, *second) if update.has_diverged]:
         yield failure(diverged[0], "the replicas' rates or weights differ without a fault", advice.ALIKE)
@@ -55,40 +55,40 @@ def check_alone(base: Run) -> Iterator[Finding]:
         yield from shared_samples(base)
     if not base.has_ended:
         text = f"the script has not ended within {base.plan.limit} steps; use less data or more --steps"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)
     if names := ", ".join(sorted({name for update in first for name in update.harmful})):
         text = f"if you train with {names}, see 'Data and loss libraries' in docs/porting.md"
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
     if any(update.has_own_buffers for update in first):
         text = (
             "the loss of a replica's own buffers: the check restores them, but a real restart takes a peer's"
         )
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
     if AGAIN in base.signals:
-        yield Finding(Verdict.NOT_COMPARED, "the trainings after the first one")
+        yield Finding(Gravity.NOT_COMPARED, "the trainings after the first one")
     if not base.plan.has_reference:
         equal = ", although the replicas draw equal random numbers" if equal_streams(base) else ""
-        yield Finding(Verdict.NOT_COMPARED, f"the port with its original (--reference){equal}")
+        yield Finding(Gravity.NOT_COMPARED, f"the port with its original (--reference){equal}")
     # Only samples that return in another epoch prove that augmentation or padding does not disguise them.
     seen = [one | other for one, other in samples_by_epoch(base, base)]
     if first[0].has_loader and len(seen) > 1 and 3 * len(seen[0] & seen[1]) > min(map(len, seen[:2])):
-        yield Finding(Verdict.COMPARED, "undisturbed: the replicas' samples in an epoch")
+        yield Finding(Gravity.COMPARED, "undisturbed: the replicas' samples in an epoch")
     elif first[0].has_loader and base.plan.groups > 1:
         text = "the replicas' samples in an epoch, because they do not return unchanged, once per epoch"
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
 
 
-def _loops(base: Run) -> Iterator[Finding]:
+def _loops(base: PortRun) -> Iterator[Finding]:
     updates = base.with_end(0)
     if passes := [update for update in updates if update.divides_evaluation]:
         text = "a prepared loader has divided its batches in a pass without training"
         # Otherwise that pass may collect the training data, as the rollouts of PPO do.
         if any(update.num_draws and not update.divides_evaluation for update in updates[1:-1]):
             yield failure(passes[0], text, advice.VALIDATION)
-        yield Finding(Verdict.NOT_COMPARED, f"{text}; if that pass validates, {advice.VALIDATION}")
+        yield Finding(Gravity.NOT_COMPARED, f"{text}; if that pass validates, {advice.VALIDATION}")
     if miscounts(base):
         text = 'the number of iterations, because manager.steps() counts updates without count="iterations"'
-        yield Finding(Verdict.NOT_COMPARED, text)
+        yield Finding(Gravity.NOT_COMPARED, text)
 
 
 def _changed(updates: list[Update]) -> set[str]:
@@ -99,8 +99,8 @@ def _changed(updates: list[Update]) -> set[str]:
     return {name for name, count in counts.items() if count > 1}
 
 
-def check_repeat(base: Run, run: Run) -> Iterator[Finding]:
+def check_repeat(base: PortRun, run: PortRun) -> Iterator[Finding]:
     """Check that a second undisturbed run can measure the noise. The other runs report that noise."""
     if run.length != base.length and not run.error:
         text = f"the script has made {base.length} steps before, so its seeds or files are not under control"
-        yield Finding(Verdict.INCONCLUSIVE, text)
+        yield Finding(Gravity.INCONCLUSIVE, text)

@@ -57,7 +57,7 @@ class Declared:
 
 
 class Description:
-    """A snapshot of the structure of the models and optimizers, from which a peer can reproduce it."""
+    """A record of the structure of the models and optimizers, from which a peer can reproduce it."""
 
     def __init__(self, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self.values: dict[str, torch.Tensor] = {}

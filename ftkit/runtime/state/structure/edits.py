@@ -51,7 +51,7 @@ def facts_of(description: Any) -> Facts:
     return facts
 
 
-class Comparison:
+class StructureEdits:
     """The edits to a script's models and optimizers since a checkpoint was written.
 
     Args:
