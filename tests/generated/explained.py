@@ -31,6 +31,7 @@ def _expected(spec: Spec) -> list[str]:
     """Return some words of each warning that this script deserves, although it equals plain torch."""
     restarts = any(fault.hits_all for fault in spec.faults)
     has_checkpoints = bool(spec.checkpoint_every)
+    has_saves = has_checkpoints or spec.snapshots
     freezes = any(fault.kind in ("freeze", "hang") for fault in spec.faults)
     kills_first = any((fault.kind, fault.victim) == ("kill", 0) for fault in spec.faults)
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
@@ -47,6 +48,7 @@ def _expected(spec: Spec) -> list[str]:
         # Either ftkit has saved nothing, or the script's own file can be newer than ftkit's checkpoint.
         "ALL TRAINING STATE IS LOST": restarts and spec.own_resume and not has_checkpoints,
         "the script has loaded a state after": restarts and spec.own_resume and has_checkpoints,
+        "which the script has loaded, because": restarts and spec.own_resume and has_saves,
         # All replicas were lost after the final checkpoint.
         "skipping the loop, because the job has already completed": restarts and has_checkpoints,
         # The keeper logs the error that `explains_exit` judges.
