@@ -488,7 +488,7 @@ class Buffers(Feature):
                 copy_all(message.views, tensors)
         else:
             message.integers.zero_()
-        if not self._manager.allreduce(message.integers, average=False).wait() or is_first:
+        if not Manager.allreduce(self._manager, message.integers, average=False).wait() or is_first:
             return
         if not defers:
             overwrite(tensors, message.views)

@@ -75,7 +75,8 @@ class Usage:
         self._has_gradient = [parameter.grad is not None for parameter in trained]
         reads = is_stale or expects_stale or not (trained[0].is_cuda and all(self._has_gradient))
         counts = to_device([*self._has_gradient, is_stale, not reads], torch.int32, trained[0].device)
-        is_counted = manager.allreduce(counts, average=False).wait()
+        # A subclass's `allreduce` expects only the script's tensors.
+        is_counted = Manager.allreduce(manager, counts, average=False).wait()
         self._counts: list[int] = HostCopy(counts).get().tolist() if is_counted and reads else []
 
     def agree_to_resend(self) -> bool:

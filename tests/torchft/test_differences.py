@@ -1,5 +1,6 @@
 """The switch names what it does differently from torchft, and commits no aborted result."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -10,6 +11,8 @@ from contextlib import closing
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import Shard, distribute_tensor
 
 from ftkit import torchft
 from ftkit.config.torchft import with_torchft
@@ -72,6 +75,35 @@ def test_each_override_that_ftkit_does_not_call_is_named_and_no_other(caplog):
         "Summing overrides allreduce",
         "Median overrides _average",
     ]
+
+
+def test_an_override_of_allreduce_does_not_get_ftkits_own_counts():
+    class Halving(switch.Manager):
+        def allreduce(self, tensor, **given):
+            return super().allreduce(tensor.mul_(0.5), **given)
+
+    with Halving(**ALONE) as manager:
+        model = torchft.DistributedDataParallel(manager, torch.nn.BatchNorm1d(1))
+        manager.start_quorum()
+        model(torch.ones(2, 1)).sum().backward()
+        assert manager.should_commit()
+
+
+def receive_without_the_heap(place, _):
+    state = {"weight": distribute_tensor(torch.arange(4.0), init_device_mesh("cpu", (1,)), [Shard(0)])}
+    sender, receiver = torchft.HTTPTransport(), torchft.HTTPTransport(state_dict=lambda: state)
+    sender.send_checkpoint([1], 1, state)
+    found = [torchft.HTTPTransport().recv_checkpoint(0, sender.metadata(), 1)]
+    gc.freeze()  # The search of the heap now finds nothing.
+    found += [one.recv_checkpoint(0, sender.metadata(), 1) for one in (sender, receiver)]
+    sender.shutdown()
+    return [one["weight"].to_local().tolist() for one in found]
+
+
+@pytest.mark.slow
+def test_a_transport_finds_a_mesh_in_an_example_state_or_else_on_the_heap(tmp_path):
+    with closing(World(tmp_path, "", groups=1, ranks=1)) as world:
+        assert world.run(receive_without_the_heap) == [[[0, 1, 2, 3]] * 3]
 
 
 def test_the_switch_wins_over_a_folder_beside_the_script_and_keeps_the_sites_module(tmp_path):
