@@ -88,7 +88,9 @@ def _listenable(bind: str) -> tuple[str, int]:
         host = host if host in WILDCARDS else str(socket.getaddrinfo(host, None)[0][4][0])
         tested = "" if host in WILDCARDS else host
         family = socket.AF_INET6 if ":" in tested else socket.AF_INET
-        socket.create_server((tested, int(port)), family=family).close()
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((tested, int(port)))
     except (OSError, ValueError, OverflowError) as error:
         raise ConfigError(f"--bind {bind}: cannot listen there, or it is not HOST:PORT ({error})") from None
     return host, int(port) or free_ports(1)[0]

@@ -45,7 +45,7 @@ REGRESSION = "diloco_regression_test"
 
 
 def record_fixtures(folder):
-    (folder / "test_fixtures").mkdir(exist_ok=True)
+    (folder / "test_fixtures").mkdir()
     variables = os.environ | {"WRITE_FIXTURE": "true", "PYTHONPATH": str(folder)}
     command = [sys.executable, "-m", "unittest", f"torchft.{REGRESSION}"]
     subprocess.run(command, env=variables, check=True, stdout=sys.stderr, timeout=7 * LIMIT_S)
@@ -73,7 +73,10 @@ def translate_state_of_diloco(torchft):
     def in_layout(parameters):
         fragments = {
             f"StreamingDiLoCoFragment_{number}": {
-                "original_parameters": dict(zip(part.names, parameters.views(number), strict=True)),
+                "original_parameters": {
+                    name.removeprefix(f"{number}."): view
+                    for name, view in zip(part.names, parameters.views(number), strict=True)
+                },
                 "outer_optimizer": parameters.optimizer.state_dict()[number],
             }
             for number, part in enumerate(parameters.fragments)
@@ -201,7 +204,8 @@ def run_forked(test, log):
 
 def main():
     folder, pattern = Path(sys.argv[1]), "".join(sys.argv[2:])
-    record_fixtures(folder)
+    if not (folder / "test_fixtures").exists():
+        record_fixtures(folder)
     translate(folder)
     importlib.import_module("torch._dynamo")  # torch would import it within the time limits of some tests.
     with Embedded():  # All lighthouses then share one server.

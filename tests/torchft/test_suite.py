@@ -2,18 +2,17 @@
 
 import json
 import re
-import warnings
 from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 
 from tests.conftest import install_apart
+from tests.torchft.packages import NIGHTLY
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(2400)]
 
 PAGE = Path(__file__).parents[2] / "docs/torchft.md"
-PACKAGES = ("torchft-nightly==2026.10.26", "parameterized==0.9.0")
 BY_TIMING = "test_join_timeout_behavior"
 """This test may pass on a fast machine. It counts as a failure anyway."""
 
@@ -25,17 +24,12 @@ def listed(heading):
     return [(re.findall(r"`(.+?)`", names), int(count)) for names, count in rows]
 
 
-@pytest.mark.filterwarnings("always:an attempt of")
 def test_nine_in_ten_pass_and_the_manual_explains_all_others(tmp_path, python_offline):
-    packages = install_apart(tmp_path / "packages", *PACKAGES)
+    packages = install_apart(tmp_path / "packages", *NIGHTLY)
     output = python_offline(tmp_path, "", "-m", "tests.torchft.suite", packages)
     results = [json.loads(line) for line in output.splitlines()]
     for name, verdict, why in results:
         assert verdict != "skip" or re.search("CUDA|GPU|NCCL|torchcomms|requires native", why), name
-        if verdict == "race":
-            warnings.warn(
-                f"an attempt of {name} has failed to connect, perhaps by a race: {why}", stacklevel=1
-            )
     ran = {name for name, verdict, _ in results if verdict != "skip"}
     failed = {name: why for name, verdict, why in results if verdict == "fail" or name.endswith(BY_TIMING)}
 
