@@ -202,9 +202,7 @@ class Admission:
         admitted = self._agree_on_config()
         if self._experiments is None:
             return admitted
-        if not self._experiments.compare():
-            return "waiting for a lease from etcd"
-        return admitted._replace(doubt=self._experiments.doubt)
+        return self._experiments.compare() or admitted._replace(doubt=self._experiments.doubt)
 
     def _agree_on_config(self) -> Admitted:
         while True:

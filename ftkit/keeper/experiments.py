@@ -30,8 +30,9 @@ from ftkit.core.model import Finished
 from ftkit.core.seen import Seen
 from ftkit.errors import JobMismatch
 from ftkit.etcd.client import KV, Etcd, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, decode, encode
+from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.lease import LeaseKeeper
+from ftkit.keeper.messages import NAME_WILL_BE_FREE
 
 logger = logging.getLogger(__name__)
 
@@ -104,14 +105,17 @@ class Experiments:
         """The warning for a replica that joins although it may be another experiment."""
         self.waits_for_name = False
 
-    def compare(self) -> bool:
-        """Raise JobMismatch if the job trains something else. Return False without a lease."""
+    def compare(self) -> str:
+        """Raise JobMismatch if the job trains something else. Return a reason to wait, or ""."""
         if self.write is None and (lease := self._lease.id):
             name = self._own.replica_id
             stored = self._etcd.get(self._keys.trained + name)
             before = known.latest if (known := _entry(stored)) else None
             peers = self._members() or [self._first(lease)]
-            self._act_on(judge_live(self._own, [peer for peer in peers if peer.replica_id != name], before))
+            verdict = judge_live(self._own, [peer for peer in peers if peer.replica_id != name], before)
+            if verdict.relation is Relation.OTHER and self._is_ending():
+                return f"{NAME_WILL_BE_FREE}, the replicas of another run, which are leaving"
+            self._act_on(verdict)
             others = [peer for peer in peers if peer.series != self._own.series]
             self.waits_for_name = waits_for_name(self._own, before, others)
             finished = self._etcd.get(self._keys.finished)
@@ -120,7 +124,7 @@ class Experiments:
                 self._end = _End(end, _at_end(self._etcd.get(self._keys.trained + end.by), finished), at_end)
             entry = _Entry(replace(self._own, series=peers[0].series), at_end)
             self.write = Put(self._keys.trained + name, encode(entry))
-        return self.write is not None
+        return "" if self.write else "waiting for a lease from etcd"
 
     def refusal_to_exit(self, seen: Seen) -> JobMismatch | None:
         """Return the error for a replica that finds its run finished, unless it is a late one of that run."""
@@ -159,9 +163,17 @@ class Experiments:
                 f"that job, {_how_to_declare(self._own, verdict)}"
             )
 
+    def _names(self) -> list[str]:
+        return [kv.key.removeprefix(self._keys.members) for kv in self._etcd.list(self._keys.members)[0]]
+
+    def _is_ending(self) -> bool:
+        """Return whether all members are leaving, as when a user has cancelled the job to submit an edit."""
+        names = self._names()
+        stats = (read(self._etcd, "stats", self._keys.stats_of(name)) for name in names)
+        return bool(names) and all(one is not None and one.is_leaving for one in stats)
+
     def _members(self) -> list[Experiment]:
-        names = [kv.key.removeprefix(self._keys.members) for kv in self._etcd.list(self._keys.members)[0]]
-        others = [name for name in names if name != self._own.replica_id][:_COMPARED]
+        others = [name for name in self._names() if name != self._own.replica_id][:_COMPARED]
         entries = (_entry(self._etcd.get(self._keys.trained + name)) for name in others)
         return [entry.latest for entry in entries if entry is not None]
 

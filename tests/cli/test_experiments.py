@@ -97,6 +97,28 @@ def test_each_advice_for_a_changed_command_that_finds_its_checkpoint_finished_wo
 
 
 @pytest.mark.extended
+def test_the_pod_of_an_edited_job_waits_for_the_deleted_job_and_resumes(start, tmp_path, own_etcd):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "hold").touch()
+    env = {"RATE": "1", "FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
+
+    def submit(index, uid):
+        pod = {"JOB_COMPLETION_INDEX": str(index), "FTKIT_RUN_ID": uid}
+        return start("run", "--", "train.py", "--data", uid, env=env | pod)
+
+    old = submit(0, "old")
+    old.says("stepped", 120)
+    assert submit(1, "new").wait(120) == 2
+    old.signal(signal.SIGTERM)
+    new = submit(1, "new")
+    new.says("the replicas of another run, which are leaving", 120)
+    (tmp_path / "hold").unlink()
+    assert old.wait(120) == 75
+    assert (new.wait(120), new.out[-1]) == (0, "weight -3.0")
+    assert "this command resumes from the checkpoint" in new.text
+
+
+@pytest.mark.extended
 def test_ranks_with_different_releases_name_both(start, tmp_path):
     """Only the launcher's release is compared between nodes, and a rank may run in another environment."""
     other = "import os, ftkit.runtime.bootstrap as b\nif os.environ['RANK'] == '1': b.release = lambda: '9.9'"

@@ -207,6 +207,7 @@ def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch
             errors = process.stderr.read()
             assert process.wait() == 0, errors
             assert not re.search("diverged|is replaced|could not (?!check)|Traceback", errors), errors
+            assert "takes its weights and hyperparameters, although" not in errors
 
     add("a", release)
     add("b", release)

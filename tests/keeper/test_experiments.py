@@ -8,7 +8,7 @@ from ftkit.core.experiment import Experiment
 from ftkit.core.model import Finished
 from ftkit.errors import JobMismatch
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.keys import JobKeys, encode
+from ftkit.etcd.keys import JobKeys, Stats, encode
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.keeper.experiments import Experiments
 
@@ -23,7 +23,8 @@ class Job:
         self.leases.append(lease := self.etcd.grant(60))
         own = Experiment(replica_id=name, options={"lr": rate}, **more)
         experiments = Experiments(self.etcd, self.keys, own, SimpleNamespace(id=lease))
-        assert experiments.compare()
+        if reason := experiments.compare():
+            return reason
         if registers:
             self.etcd.txn([], [experiments.write])
             self.etcd.put(self.keys.member_of(name), b"{}", lease)
@@ -78,6 +79,19 @@ def test_a_second_array_cannot_take_the_name_of_a_queued_task_unless_it_follows_
         keys.start("b", "0.1", **other)
     assert not keys.start("c", "0.1", **other | {"run_id": "slurm-1", "has_given_run": True}).doubt
     assert not keys.start("b", "0.1", **first).doubt
+
+
+def test_another_run_waits_only_if_all_members_are_leaving(keys):
+    other = {"run_id": "slurm-2", "is_named": True}
+    for name in "ab":
+        keys.start(name, "0.1", run_id="slurm-1", is_named=True)
+    for name in "ab":
+        with pytest.raises(JobMismatch):
+            keys.start("a", "0.2", **other)
+        keys.etcd.put(keys.keys.stats_of(name), encode(Stats(replica_id=name, is_leaving=True)))
+    assert "which are leaving" in keys.start("a", "0.2", **other)
+    keys.leave()
+    assert not keys.start("a", "0.2", **other).doubt
 
 
 def test_a_new_run_is_refused_each_time_and_a_crashed_member_still_exits(keys):
