@@ -24,13 +24,13 @@ import tempfile
 from pathlib import Path
 
 import msgspec
+from chaos_report import as_bars, as_text
+from chaos_run import play
 
 from ftkit.cli.chaos import add_plan, as_lines
 from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
-from ftkit.lab.chaos.report import as_bars, as_text
-from ftkit.lab.chaos.run import play
 from ftkit.lab.faults.kinds import (
     ALL,
     ASKED_FOR,

@@ -15,6 +15,7 @@ import argparse
 import contextlib
 import json
 import signal
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,7 +25,6 @@ from ftkit.cli.flags import add_duration, add_json
 from ftkit.config import add_arguments as add_settings
 from ftkit.errors import ConfigError
 from ftkit.lab.chaos.live import Live, Roster, lease_ttl_of, look, why_impossible
-from ftkit.lab.chaos.run import say
 from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, TABLE
 from ftkit.lab.faults.plan import Fault, plan
 from ftkit.lab.faults.strikes import run_faults
@@ -42,6 +42,11 @@ examples:
 
 exit code: 0 if at least one fault was injected, 1 if none could be injected.
 """
+
+
+def say(text: str) -> None:
+    """Print a timestamped progress message to stderr."""
+    print(f"{time.strftime('%H:%M:%S')}  {text}", file=sys.stderr, flush=True)
 
 
 def add_plan(parser: argparse.ArgumentParser, default_faults: str) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ftkit.lab.chaos.report import ChaosReport, as_bars, as_text
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import Strike
 from ftkit.lab.oracle.judge import judge
+from scripts.chaos_report import ChaosReport, as_bars, as_text
 from tests.lab.job import healthy, history_of
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Sequence
 
+from chaos_report import ChaosReport
+
+from ftkit.cli.chaos import say
 from ftkit.lab.chaos.gauges import leaks
 from ftkit.lab.chaos.job import ChaosJob
-from ftkit.lab.chaos.report import ChaosReport
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.oracle.judge import judge
@@ -16,11 +17,6 @@ from ftkit.lab.oracle.survivors import longest_pauses, pauses, unasked_exits
 
 END_S = 120.0
 """How many seconds the job gets to recover after the last fault, beyond the `timeout` that ends a hang."""
-
-
-def say(text: str) -> None:
-    """Print a timestamped progress message to stderr."""
-    print(f"{time.strftime('%H:%M:%S')}  {text}", file=sys.stderr, flush=True)
 
 
 def play(
