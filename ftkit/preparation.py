@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -26,9 +25,9 @@ from ftkit.frameworks.metrics import SharedMetric, metrics_in
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
 from ftkit.loop.small_state import is_scheduler
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _OWN_LOOP = AboutResult(
     "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "

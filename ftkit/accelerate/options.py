@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import math
 from collections.abc import Mapping
 from datetime import timedelta
@@ -14,9 +13,9 @@ from accelerate.utils import DistributedDataParallelKwargs, DistributedType, Ini
 
 from ftkit.config.settings import given, is_set
 from ftkit.errors import ConfigError
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 OWN_ENGINE = (
     "its engine averages the gradients and updates the weights itself, before the replicas agree that the "

@@ -18,7 +18,6 @@ the last review with the rest of the state.
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
@@ -49,9 +48,9 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.state.divergence import highest_of_many
 from ftkit.runtime.state.torch_inside import buffers_of
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 FIRST_STEPS = 2
 """The number of steps after wrapping in which the replicas always check which buffers have changed."""

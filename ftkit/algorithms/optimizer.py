@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -38,9 +37,9 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 class Scheduler(Protocol):

@@ -9,7 +9,6 @@ the pass instead.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -45,9 +44,9 @@ from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, is_inside_torch_ddp
 from ftkit.runtime.step.collectives import Collective
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 @dataclass

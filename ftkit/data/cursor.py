@@ -9,7 +9,6 @@ replica's gradient, so the step is aborted and all replicas repeat it.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -21,9 +20,9 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, loops_of, state_of
 from ftkit.runtime.feature import Numbers, Poll
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _SAME_SAMPLES = AboutResult(
     "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "

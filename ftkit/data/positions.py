@@ -8,7 +8,6 @@ that reading never changes, such as the weights of a mixture, is loaded as usual
 from __future__ import annotations
 
 import copy
-import logging
 import zlib
 from collections import deque
 from collections.abc import Iterator
@@ -25,9 +24,9 @@ from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.tree import map_leaves
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 _warn_once = cache(logger.warning)
 
 PENDING_STATE = "next_iter_state"

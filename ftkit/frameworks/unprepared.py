@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 
 import torch
@@ -11,9 +10,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, adapter_interface, state_of, undo_at_shutdown
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _UNPREPARED = AboutResult(
     "the optimizer %s updates a prepared model, but is not prepared itself, so its updates are not protected "

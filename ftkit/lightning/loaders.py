@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
@@ -22,9 +21,9 @@ from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, loops_of, passes_of, state_of
 from ftkit.runtime.process_changes import Patch
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 def _length(loader: Any) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -23,8 +22,9 @@ from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
+from ftkit.telemetry.audible import ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 _warn_once = cache(logger.warning)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")

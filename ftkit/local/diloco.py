@@ -9,7 +9,6 @@ between replicas runs on a background thread (`ftkit.local.round_thread`).
 from __future__ import annotations
 
 import copy
-import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -38,8 +37,9 @@ from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.restore_check import StateProbe
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
+from ftkit.telemetry.audible import ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 InnerOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 OuterOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None

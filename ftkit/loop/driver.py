@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -30,11 +29,11 @@ from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 T = TypeVar("T")
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _IDLE_LIMIT = 100
 """How many iterations of `steps` in a row may end without `optimizer.step()`."""

@@ -16,7 +16,6 @@ of the others on the current stream. On another stream, they would race with the
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -31,12 +30,12 @@ from ftkit.checkpoint.share import CHUNK_BYTES, identity
 from ftkit.loop.savepoint import Savepoint, overwrite
 from ftkit.runtime.state.digest import QueuedSums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.boxes import Box, pieces
 from transport.state.staging import wait_for_device
 from transport.state.tensors import is_ordinary
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 DEVICE_BYTES = 64 << 20
 """How much of its large tensors a recurring savepoint keeps on the GPU."""

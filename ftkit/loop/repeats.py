@@ -6,7 +6,6 @@ a parameter group, prune a layer or reset an optimizer. The state is kept in hos
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -21,9 +20,9 @@ from ftkit.runtime.state.digest import plain_tensors, sketch
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.tree import tensors_in
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 MOST_BYTES = 2**31
 """How many bytes of tensors are copied, smallest first. All ranks of a host copy at the same time."""

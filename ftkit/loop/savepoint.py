@@ -7,7 +7,6 @@ values of any size and depth. It warns once about each type of value that it can
 from __future__ import annotations
 
 import copy
-import logging
 import math
 import sys
 from collections import deque
@@ -22,9 +21,9 @@ import numpy as np
 import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
 """The most frequent immutable types. A container of nothing else is copied without a loop in Python."""

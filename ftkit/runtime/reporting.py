@@ -11,17 +11,15 @@ from ftkit.config import Settings, launch_pipe
 from ftkit.config.settings import given
 from ftkit.keeper.status_pipe import StatusWriter
 from ftkit.runtime.telemetry import Timeline, TimelineEvent
-from ftkit.telemetry.audible import make_audible
 from ftkit.telemetry.logs import Origin, use_json
 from ftkit.telemetry.otel import EventExporter
 
 
 def choose_log_format(arguments: Mapping[str, object]) -> None:
-    """Make the warnings audible, and switch to JSON logs if the setting `log_format` asks for them.
+    """Switch to JSON logs if the setting `log_format` asks for them.
 
     This runs before the settings are validated. An error about an invalid setting is then logged as JSON too.
     """
-    make_audible()
     if given("log_format", arguments) == "json":
         _use_json(Origin("trainer", given("job", arguments), given("replica_id", arguments)))
 

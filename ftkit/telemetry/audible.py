@@ -1,7 +1,8 @@
-"""Show ftkit's warnings on the console whatever a script does to `logging`, and pass some on.
+"""Show the warnings about the result on the console whatever a script does to `logging`, and pass them on.
 
 A script often silences libraries by accident. `dictConfig` disables all loggers that exist, and most ranks
-often log only errors, or only to a file. A warning then also goes to standard error.
+often log only errors, or only to a file. A warning about the result then also goes to standard error, unless
+a filter of its own logger rejects it. All other records obey the script's configuration.
 """
 
 from __future__ import annotations
@@ -9,12 +10,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable
-from functools import cache
-from importlib import import_module
-from pathlib import Path
-
-_TOOLS = ("cli", "dashboard", "etcd", "lab", "launcher")
-"""The packages of ftkit that a trainer does not run."""
+from typing import Any
 
 PREFIX = "WARNING: "
 """The beginning of a remark that the launcher keeps for its last lines."""
@@ -30,21 +26,26 @@ class AboutResult(str):
     """
 
 
-class _AudibleLogger(logging.Logger):
-    """A logger whose warnings and errors reach the console, even if it is disabled."""
+class ResultLogger:
+    """The logger of a module that may warn about the result. It forwards every call to the real logger."""
 
-    def isEnabledFor(self, level: int) -> bool:  # noqa: N802  # It overrides a method.
-        """Return whether a record is created."""
-        return level >= logging.WARNING or super().isEnabledFor(level)
+    def __init__(self, name: str) -> None:
+        self._logger = logging.getLogger(name)
 
-    def handle(self, record: logging.LogRecord) -> None:
-        """Pass a record to the script's handlers if it wants that, and see that a warning is shown."""
-        is_wanted = super().isEnabledFor(record.levelno)
-        if is_wanted:
-            super().handle(record)
-        if record.levelno >= logging.WARNING and not (is_wanted and _reaches_console(self, record)):
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._logger, name)
+
+    def warning(self, text: object, *args: object, **options: Any) -> None:
+        """Log a warning. If it is `AboutResult`, see that it is shown, and tell the listeners."""
+        logger = self._logger
+        logger.warning(text, *args, stacklevel=2, **options)
+        if not isinstance(text, AboutResult):
+            return
+        record = logger.makeRecord(logger.name, logging.WARNING, "", 0, text, args, None)
+        is_shown = logger.isEnabledFor(logging.WARNING) and _reaches_console(logger, record)
+        if not is_shown and logger.filter(record):
             (logging.lastResort or logging.StreamHandler()).handle(record)
-        for listener in listeners if isinstance(record.msg, AboutResult) else ():
+        for listener in listeners:
             listener(record)
 
 
@@ -56,20 +57,9 @@ def _reaches_console(logger: logging.Logger, record: logging.LogRecord) -> bool:
         handlers += holder.handlers
         holder = holder.parent if holder.propagate else None
     console = (sys.stderr, sys.stdout, sys.__stderr__, sys.__stdout__)
-    return bool(logger.filter(record)) and any(
+    return any(
         getattr(handler, "stream", False) in console
         and handler.level <= record.levelno
         and handler.filter(record)
         for handler in handlers or filter(None, [logging.lastResort])
     )
-
-
-@cache
-def make_audible() -> None:
-    """Change the loggers of ftkit's modules for good, also of those that the script imports later."""
-    for package in ("ftkit", "transport"):
-        root = Path(import_module(package).__path__[0])
-        for path in root.rglob("*.py"):
-            parts = path.relative_to(root).with_suffix("").parts
-            if parts[0] not in _TOOLS and parts[-1] != "__init__":
-                logging.getLogger(".".join((package, *parts))).__class__ = _AudibleLogger

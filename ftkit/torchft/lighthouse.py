@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import weakref
 from contextlib import ExitStack
@@ -11,8 +10,9 @@ from urllib.parse import urlencode
 from ftkit.config import child_environment
 from ftkit.config.values import is_loopback
 from ftkit.etcd.embedded import Embedded
+from ftkit.telemetry.audible import ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 class LighthouseServer:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-from ftkit.telemetry.audible import AboutResult
-
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _IGNORED = AboutResult(
     "%s overrides %s, which ftkit does not call as torchft does, because %s. The result may therefore differ "

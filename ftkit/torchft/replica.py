@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from datetime import timedelta
 from typing import Any, ClassVar, TypeVar
@@ -17,13 +16,13 @@ from ftkit.groups.quantized import Quantize
 from ftkit.manager import allow_other_group, restricted, state_of, wait_for_group, wrapper_interface
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.torchft.arguments import NOT_NEEDED, ignored_variables, keywords, translate
 from ftkit.torchft.groups import give_to, unwrapped
 from ftkit.torchft.overrides import warn_of_overrides
 from ftkit.torchft.store import meet_at_store
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 T = TypeVar("T")
 
 GROUPS = "parameter groups"

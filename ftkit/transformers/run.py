@@ -28,7 +28,7 @@ from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
 from ftkit.runtime.state.registry import reshard
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -39,7 +39,7 @@ from ftkit.transformers.loggers import Loggers
 from ftkit.transformers.main_process import MainProcess
 from ftkit.transformers.state import TrainerParts
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _TRAINER_LOG = logging.getLogger("transformers.trainer")
 

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -25,9 +24,9 @@ from ftkit.data.proxy import length_of
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.reporting import remark
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _PAGE = "docs/data.md#who-divides-the-data"
 _UNDECIDED = (

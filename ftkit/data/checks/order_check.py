@@ -19,7 +19,6 @@ only gets a warning in these cases, where the difference may be harmless:
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable
 
@@ -30,9 +29,9 @@ from ftkit.data.dealer import Dealer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _OTHER_ORDER = AboutResult(
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "

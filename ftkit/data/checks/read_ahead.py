@@ -7,7 +7,6 @@ loader, it reads ahead on the other side of the ledger.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import Counter
 
@@ -16,9 +15,9 @@ import torch
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.passes import Passes
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _FIX = (
     "a fault would lose or repeat samples. Wrap torch's own loader and prepare the wrapper, as in "

@@ -9,7 +9,6 @@ replicas have different seeds, it is also so for tensors, arrays and subsets, ev
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -27,9 +26,9 @@ from ftkit.data.proxy import length_of
 from ftkit.data.walk import walk
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.state.hidden import attributes_of
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 T = TypeVar("T")
 

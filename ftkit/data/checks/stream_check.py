@@ -6,7 +6,6 @@ known to be the same in every process. Otherwise it may just be random, and the 
 
 from __future__ import annotations
 
-import logging
 import re
 import zlib
 from contextlib import suppress
@@ -17,9 +16,9 @@ from ftkit.data.checks.fingerprints import sampled_fields
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _CHANGED = (
     "the loader {name!r} yields another batch at position {position} than it did before, so its data has "

@@ -8,7 +8,6 @@ table, which replaces the table when the step commits.
 from __future__ import annotations
 
 import copy
-import logging
 import zlib
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -26,9 +25,9 @@ from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _LONG = 10_000
 """From this many batches on, a lane may be endless."""

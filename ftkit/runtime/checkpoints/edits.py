@@ -7,7 +7,6 @@ the edited script would have sent, so it is loaded like any other state.
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any
@@ -22,11 +21,11 @@ from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistr
 from ftkit.runtime.state.structure.edits import StructureEdits, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
 from ftkit.runtime.state.tree import tensors_in, walk
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _SCHEDULE = (
     *("T_max", "T_0", "T_mult", "eta_min", "total_iters", "total_steps", "total_size", "step_size", "gamma"),

@@ -8,7 +8,6 @@ because a later loop or manager may still train.
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -24,10 +23,10 @@ from ftkit.core.model import Quorum, Record
 from ftkit.errors import FINAL_EXIT, CheckpointDirInUse, FtkitError
 from ftkit.runtime.exit_code import replace_exit_code
 from ftkit.runtime.feature import Feature
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.telemetry.event_log import ETCD_BYTES, read
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 EXPERIMENT, _WRITER = "experiment", "experiment_of"
 """The keys under which a manifest's `info` holds the identity of its writer, and that replica's name."""

@@ -41,11 +41,12 @@ from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.checkpoints.switch import Switch
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
+from ftkit.telemetry.audible import ResultLogger
 from transport import StateMismatch, UnsupportedState
 from transport.state.match import Examples
 from transport.state.tree import flatten
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 LOOK_S = 5.0
 """The timeout for listing the checkpoints while the job is already running, in seconds.

@@ -11,7 +11,6 @@ from outside the wrapper.
 from __future__ import annotations
 
 import ctypes
-import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -22,9 +21,9 @@ import torch
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 SLOTS = 8
 """The length of the list of batch hashes that the replicas exchange at the end of a step.

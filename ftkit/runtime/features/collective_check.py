@@ -10,7 +10,6 @@ neither copies of the model nor `DTensor` shards, because the script then divide
 
 from __future__ import annotations
 
-import logging
 from contextlib import ExitStack
 
 import torch
@@ -22,9 +21,9 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.group_calls import REPLACEMENTS, Call, watch
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _ONE_REPLICA = (
     "torch.distributed.%s at %s:%d cannot reach the other replicas, because torch.distributed covers only "

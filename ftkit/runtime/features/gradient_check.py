@@ -7,7 +7,6 @@ an alarming norm, in the first steps, and in every 50th.
 from __future__ import annotations
 
 import json
-import logging
 import math
 import textwrap
 from abc import ABC, abstractmethod
@@ -34,9 +33,9 @@ from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _SKIPS = 16
 """The number of skipped updates in a row that takes torch's initial loss scale down to 1."""

@@ -8,7 +8,6 @@ replica group. ftkit does not patch them. It looks once at the training loader a
 from __future__ import annotations
 
 import inspect
-import logging
 import re
 import sys
 import tarfile
@@ -27,9 +26,9 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.activity.loading import latest_source
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _LIBRARIES = ("webdataset", "datasets", "torchdata", "timm", "open_clip", "sentence_transformers")
 

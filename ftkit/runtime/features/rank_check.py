@@ -7,7 +7,6 @@ a mistake, because a script may shard plain tensors by hand.
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Callable, Sequence
 
@@ -15,9 +14,9 @@ import torch
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.digest import checksum
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _APART = AboutResult(
     "the %d ranks of this replica group hold unsharded models of the same shape with different weights. "

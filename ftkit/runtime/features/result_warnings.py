@@ -16,7 +16,7 @@ from ftkit.runtime.process_changes import undo_later
 from ftkit.telemetry.audible import PREFIX, listeners
 
 _MOST_TEXTS = 20
-"""How many different texts are sent for one line of ftkit. Some warnings recur with other numbers."""
+"""How many different texts are sent for one kind of warning. Some warnings recur with other numbers."""
 
 
 class ResultWarnings(Feature):
@@ -25,18 +25,18 @@ class ResultWarnings(Feature):
     def __init__(self, log_event: Callable[[str, str], None], opened: ExitStack) -> None:
         self._log_event = log_event
         self._heard: set[str] = set()
-        self._num_texts = Counter[tuple[str, int]]()
+        self._num_texts = Counter[tuple[str, str]]()
         self._unlogged: deque[str] = deque()
         """The warnings that wait for a commit, because the keeper may not be connected during the setup."""
         listeners.append(self._hear)
         undo_later(opened, partial(listeners.remove, self._hear))
 
     def _hear(self, record: logging.LogRecord) -> None:
-        text, line = record.getMessage(), (record.pathname, record.lineno)
-        if text not in self._heard and self._num_texts[line] < _MOST_TEXTS:
+        text, kind = record.getMessage(), (record.name, record.msg if record.args else "")
+        if text not in self._heard and self._num_texts[kind] < _MOST_TEXTS:
             self._heard.add(text)
-            self._num_texts[line] += 1
-            if self._num_texts[line] == _MOST_TEXTS:
+            self._num_texts[kind] += 1
+            if self._num_texts[kind] == _MOST_TEXTS:
                 text += " (further warnings of this kind appear only in the replica's log)"
             self._unlogged.append(text)
             StatusWriter(*launch_pipe()).remark(PREFIX + scrub(text))

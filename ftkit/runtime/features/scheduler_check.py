@@ -7,7 +7,6 @@ so a warm-up that begins again drives the rate far above its plan.
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -25,9 +24,9 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.process_changes import Patch, undo_later
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _UNDECLARED = AboutResult(
     "the scheduler %s changes the learning rate, but is not in the replicated state, so a replica that joins "

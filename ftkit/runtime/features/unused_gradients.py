@@ -7,14 +7,13 @@ ones, which torch's DDP and HSDP do not support by default, all of them keep the
 
 from __future__ import annotations
 
-import logging
 import zlib
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.step.passes import Passes
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _NONE = Numbers(plane=(0, 0))
 _DIFFERENT = AboutResult(

@@ -12,10 +12,10 @@ from ftkit.core.model import Record
 from ftkit.core.rank import Rank
 from ftkit.keeper.messages import Note
 from ftkit.runtime.telemetry import Timeline
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport import Progress
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 class RankLog:

@@ -6,7 +6,6 @@ The module knows the names and callbacks of the parts. It does not know how the 
 from __future__ import annotations
 
 import hashlib
-import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -38,12 +37,12 @@ from ftkit.runtime.state.structure.strides import adopt_strides, align_fused_sta
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.untrained import unmark
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 Load = Callable[[object], None]
 Context = Callable[[], AbstractContextManager[None]]

@@ -10,7 +10,6 @@ until the code has once changed them.
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -18,10 +17,10 @@ import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors, sketch
 from ftkit.runtime.state.tree import memory_of, tensors_in
-from ftkit.telemetry.audible import AboutResult
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.subclasses import clone
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 MOST_BYTES = 2**30
 """How many bytes of tensors are copied to host memory, smallest first, before any is known to change."""

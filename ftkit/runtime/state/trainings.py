@@ -6,7 +6,6 @@ are the exception: a restart may go on with the next trial, or draw other parame
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections import Counter
 
@@ -18,8 +17,9 @@ from ftkit.core.experiment import short_hash
 from ftkit.core.model import Run
 from ftkit.errors import FtkitError
 from ftkit.runtime.exit_code import stack
+from ftkit.telemetry.audible import ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 _counts: Counter[tuple[str, ...]] = Counter()
 """How many trainings this process has ended under a job name and a replica id.
