@@ -91,7 +91,8 @@ def test_an_unknown_fault_exits_with_code_2_and_no_traceback() -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_the_soak_uses_the_default_settings() -> None:
+def test_the_soak_uses_the_default_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(SCRIPT.parent)
     recipe = (SCRIPT.parents[1] / "Makefile").read_text().partition("\nsoak:")[2].splitlines()[1]
     assert "--default-settings" in recipe
     args, default = runpy.run_path(str(SCRIPT))["arguments"](["--default-settings"]), Settings.resolve({})
