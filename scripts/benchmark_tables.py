@@ -77,15 +77,15 @@ _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
 TABLES = {
     "loss": Table(
-        "python scripts/loss_curve.py --trace build/p3-trace.csv --plot docs/site/loss.svg",
+        "python scripts/loss_curve.py --trace build/p3-trace.csv --seeds 1 --plot docs/site/loss.svg",
         "Run",
         {
             "Mean replicas": "{replicas:.1f}",
             "Samples": "{samples:,}",
-            "Loss after all steps": _ranged("loss", 3),
-            "Difference from the undisturbed run": _ranged("difference", 3),
+            "Loss after all steps": "{loss[0]:.3f}",
+            "Difference from the undisturbed run": "{difference[0]:.3f}",
             "That run's steps to this loss": "{steps_to_loss[0]:.0f}",
-            "Loss after equal samples": _ranged("loss_at_equal_samples", 3),
+            "Loss after equal samples": "{loss_at_equal_samples[0]:.3f}",
         },
         {
             system: Row(label, pick=_where("rows", "system", system))
