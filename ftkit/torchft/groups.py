@@ -100,7 +100,7 @@ class Works(dist.Work):
                 return list(tensors_in([one.value() for one in futures]))
             return []
 
-        return torch.futures.collect_all(futures).then(outputs)
+        return (futures[0] if len(futures) == 1 else torch.futures.collect_all(futures)).then(outputs)
 
 
 @dataclass

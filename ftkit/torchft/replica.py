@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, ClassVar, TypeVar
 
@@ -56,6 +57,7 @@ class Manager(ours.Manager):
         group = settings.get("pg")
         self._group = settings["pg"] = unwrapped(group)
         self._has_lent_group = False
+        self._voters: Sequence[str] = ()
         with meet_at_store(settings) as address:
             super().__init__(**settings | address)
         allow_other_group(self)  # torchft scripts also pass NCCL to DiLoCo.
@@ -170,12 +172,15 @@ class Manager(ours.Manager):
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         if not allow_heal:
             self._warn("with allow_heal=False no replica joins, but one that is behind still heals first")
-        before = self.members() if shrink_only and self.quorum_id else None
         with restricted(self, seconds, admits=allow_heal and not shrink_only):
             step = self.start_step()
-        if before is not None and not set(self.members()).issubset(before):
+        if shrink_only and self._has_new_member():
             self._warn(_JOINED_ANYWAY)
         return step
+
+    def _has_new_member(self) -> bool:
+        """Return whether a replica has joined since this one began its last vote."""
+        return bool(self._voters) and not set(self.members()).issubset(self._voters)
 
     def wait_quorum(self) -> None:
         """Wait until the manager's process group is ready, so that the script can use it in this step.
@@ -204,6 +209,7 @@ class Manager(ours.Manager):
         """
         if timeout is not None:
             self._warn("should_commit(timeout=...) has no effect; the manager's `timeout` limits the vote")
+        self._voters = self.members() if self.quorum_id else ()
         return super().should_commit()
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
