@@ -507,6 +507,7 @@ class Checkpointer(Feature):
 
     def close(self) -> None:
         """Stop the background threads."""
+        self.joiner.close()
         self._saver.stop()
         self._saver.wait(self._settings.timeout)
         if self.snapshots is not None:

@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from threading import Thread
+from threading import Event, Thread
 
 from ftkit.errors import ConfigError, GroupError, StorageError
 from ftkit.keeper.messages import AskRenewal, Refused, Renewal
@@ -37,6 +37,15 @@ class JoinerCheck:
 
     def __init__(self, directory: Directory, quorums: Quorums) -> None:
         self._directory, self._quorums = directory, quorums
+        self._closed = Event()
+        self._watcher: Thread | None = None
+
+    def close(self) -> None:
+        """End the background check, whose thread would keep the model's memory after the shutdown."""
+        self._closed.set()
+        self._quorums.mailbox.wake()
+        if self._watcher is not None:
+            self._watcher.join(RENEW_S)
 
     def run(self, interrupted: Callable[[], bool]) -> None:
         """Leave the job if it is running and uses another directory. All ranks of the group must call this.
@@ -57,18 +66,21 @@ class JoinerCheck:
             self._quorums.departure.give_up(type(error), str(error))
             raise error
         if not (job.token and is_located):
-            Thread(target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True).start()
+            self._watcher = Thread(
+                target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True
+            )
+            self._watcher.start()
 
     def _watch(self, interrupted: Callable[[], bool]) -> None:
         """Check a rank that starts with the job but misses the first quorum, or whose mount has hung."""
 
         def is_over() -> bool:
-            return self._directory.claim.is_probed or interrupted()
+            return self._directory.claim.is_probed or self._closed.is_set() or interrupted()
 
         job = Renewal()
         while not (job.token or is_over()):
             job = self._last_renewal() if self._directory.store.is_located else job
-            time.sleep(RENEW_S)
+            self._closed.wait(RENEW_S)
         if verdict := self._compare(job, is_over):
             error = self._refusal(verdict, job)
             self._quorums.mailbox.deliver(Refused(error=type(error).__name__, message=str(error)))
@@ -113,7 +125,7 @@ class JoinerCheck:
         mailbox = self._quorums.mailbox
         mailbox.renewal = None
         self._quorums.tell_keeper(AskRenewal())
-        mailbox.wait(lambda: mailbox.renewal or mailbox.fatal, SILENT_S)
+        mailbox.wait(lambda: mailbox.renewal or mailbox.fatal or self._closed.is_set(), SILENT_S)
         return mailbox.renewal or Renewal()
 
     def _read_owner(self) -> list[Owner | None]:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import threading
 import time
+from pathlib import Path
 
 import pytest
 
+import ftkit
+from ftkit.runtime.checkpoints import joiner
 from tests.runtime.cluster import Group
 from tests.runtime.hung_mount import can_hang
 from tests.support.checkpoint_job import ENDLESS, Job, errors, run
@@ -131,3 +135,18 @@ def test_a_start_whose_snapshot_dir_hangs_gives_up_instead_of_loading_an_older_s
     run.cluster.wait(lambda: not groups[0].alive, "the exit", timeout=110)
     assert (errors(groups), groups[0].commits()) == (["StorageError"], [])
     assert f"snapshot_dir={hung} does not answer" in message(groups[0])
+
+
+def test_the_background_check_ends_with_the_manager(
+    etcd_url: str, job: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its thread would keep the model alive, beside that of the process's next training."""
+    monkeypatch.setattr(joiner, "RENEW_S", 600)
+    with ftkit.Manager(etcd=etcd_url, job=job, replica_id="a", checkpoint_dir=tmp_path) as manager:
+        manager.join()
+        assert is_checking()
+    assert not is_checking()
+
+
+def is_checking() -> bool:
+    return any(thread.name == "ftkit-checkpoint-look" for thread in threading.enumerate())
