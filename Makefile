@@ -20,6 +20,7 @@
 #
 # Other versions and devices, each in a separate environment:
 #   make quick-with    run the tests of `make quick` with TORCH=2.15.0 and no other pin
+#   make oldest        run those tests with the lower bounds of the dependencies; needs PYTHON=python3.10
 #   make newest        run the check with the newest release of every dependency
 #   make emulated      run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
 #
@@ -48,7 +49,7 @@ RESUME  = --results=build/results/$@.jsonl --resume
 # Without cached bytecode, each new process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak generated benchmarks newest emulated release clean
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak generated benchmarks oldest newest emulated release clean
 
 help:
 	@sed -n '3,/^$$/s/^# \{0,1\}//p' Makefile
@@ -153,6 +154,15 @@ generated-pairs: $(STAMP)
 benchmarks: $(STAMP)
 	@$(BIN)/python -m compileall -q ftkit transport scripts
 	@$(BIN)/python scripts/benchmarks.py $(ARGS)
+
+# The extra `otel` is left out, because it needs a newer grpcio and protobuf. Its bounds are the pinned releases.
+oldest:
+	@mkdir -p build
+	@grep -oE '"[a-z0-9-]+>=[0-9.]+' pyproject.toml | sed 's/"//; s/>=/==/' | grep -v setuptools >build/oldest.txt
+	@$(MAKE) .venv-oldest/.installed-demo VENV=.venv-oldest PINS=build/oldest.txt \
+		EXTRAS=dashboard,examples,lightning,local,test,transformers
+	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt datasets schedulefree torchdata webdataset
+	@.venv-oldest/bin/python -m pytest -n 3 --dist worksteal -m quick --ignore tests/telemetry/test_otel.py $(ARGS)
 
 newest:
 	rm -rf .venv-newest

@@ -2,7 +2,7 @@
 
     python scripts/package.py                           # with the versions that constraints.txt pins
     python scripts/package.py --newest                  # with the newest release of every dependency
-    python scripts/package.py --newest torch==2.7.0     # the same, with one dependency pinned
+    python scripts/package.py --newest torch==2.8.0     # the same, with one dependency pinned
     python scripts/package.py --release                 # keep the built files in dist/, ready for upload
 
 The script needs only a package index to install from. A release links to the project's page, which is derived

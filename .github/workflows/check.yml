@@ -22,8 +22,8 @@ jobs:
       matrix:
         include:
           - { name: pinned, python: "3.11", command: .ci/run }
-          - { name: oldest, python: "3.10", command: make quick-with TORCH=2.7.0 }
-          - { name: newest, python: "3.13", command: make quick-with TORCH=2.16.0 }
+          - { name: oldest, python: "3.10", command: make oldest }
+          - { name: newest, python: "3.15", command: make quick-with TORCH=2.16.0 }
     steps:
       - uses: actions/checkout@v4
         with:
