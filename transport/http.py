@@ -114,11 +114,10 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self._min_rate = min_rate
         self._hides_token = hides_token
         self._same_host = same_host
-        self._board = Publications()
+        self.answerers: list[Callable[[str], bytes]] = []
+        """The functions that answer a peer's `ask`. They run on a server thread, and must return promptly."""
+        self._board = Publications(lambda question: self.answer(question))  # A script may replace `answer`.
         self.offer({})
-        self.answer: Callable[[str], bytes] = lambda question: b""
-        """The function that answers a peer's `ask`. It runs on a server thread, and must return promptly."""
-        self._board.answer = lambda question: self.answer(question)
         self._spare: torch.Tensor | None = None
         """A buffer that is left over from the last `publish(..., snapshot=True)`.
 
@@ -349,6 +348,10 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         settings = replace(settings, verifies=verify, paced=paced, min_rate=0.0 if pieces else self._min_rate)
         fetch = OfferFetch(source, into, settings, before_write=before_write, unless=unless, pieces=pieces)
         return cast("tuple[str, list[str]]", self._run(fetch))
+
+    def answer(self, question: str) -> bytes:
+        """Return the first answer of the `answerers` that is not empty."""
+        return next(filter(None, (answer(question) for answer in self.answerers)), b"")
 
     def ask(self, source: str, question: str) -> bytes:
         """Return the result of the function `answer` of the transport at the address `source`.

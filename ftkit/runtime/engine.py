@@ -226,7 +226,9 @@ class Engine:
         self._serving: tuple[CopySource, MomentStream] | None = None
         if (live := self._healer.live) is not None:
             source = CopySource(live, self.state, quorums, lambda: self.script.num_loops_left)
-            self._serving = source, MomentStream(live.transport, self.state, self.step)
+            stream = MomentStream(live.transport, self.state, self.step)
+            self._serving = source, stream
+            live.transport.answerers += stream.answer, source.answer
         streamed_bytes = int if self._serving is None else self._serving[1].nbytes
         self.copy_ahead = CopyAhead(quorums, self.state, self.checkpoints, streamed_bytes)
         self.rehearsal = Rehearsal(self.step, self.copy_ahead)

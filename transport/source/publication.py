@@ -341,13 +341,13 @@ class Publications:
     Request handlers use the registry to find a version or to wait for one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, answer: Callable[[str], bytes]) -> None:
         self._changed = threading.Condition()
         self._here: list[Publication] = []
         self._closed = False
         self.offer: Publication | None = None
         """The tensors that peers may copy while this process keeps using them; see `offer.py`."""
-        self.answer: Callable[[str], bytes] = lambda question: b""
+        self.answer = answer
         """The function that answers a peer's question about the offer."""
 
     def put(self, publication: Publication) -> None:

@@ -96,7 +96,6 @@ class CopySource(Feature):
         """The time for loading data and computing in each of the latest steps."""
         self._first_work_s = 0.0
         self._frozen: tuple[int, ...] = ()
-        live.transport.answer = self._answer_to
 
     def may_serve(self) -> bool:
         """Return whether this replica trains with a complete state (invariant I5)."""
@@ -119,7 +118,7 @@ class CopySource(Feature):
             len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled, self._frozen
         )
 
-    def _answer_to(self, question: str) -> bytes:
+    def answer(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""
         if question == PACE:
             return msgspec.msgpack.encode(self._pace()) if self.may_serve() else b""

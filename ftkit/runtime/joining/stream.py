@@ -72,7 +72,6 @@ class MomentStream(Feature):
         self._waiting_since: float | None = None
         self._has_begun = self._was_used = self._has_failed = self._is_off = False
         self._use_here = in_this_process(self._use)  # A forked child has no thread to wait for.
-        self._answer_others, transport.answer = transport.answer, self._answer
         self._quorums.waits.sources.append(lambda: [self._waiting_since])
 
     # -- the decision ------------------------------------------------------------------------------------
@@ -248,8 +247,9 @@ class MomentStream(Feature):
         level = logging.DEBUG if self._settings.group_rank else logging.INFO
         logger.log(level, "received %.1f MB of optimizer state in %.3f s of the step", nbytes / 1e6, seconds)
 
-    def _answer(self, question: str) -> bytes:
-        return _ARRIVED if question and question == self._arrived else self._answer_others(question)
+    def answer(self, question: str) -> bytes:
+        """Confirm to a peer that the transfer of this name has arrived. Other questions get no bytes."""
+        return _ARRIVED if question and question == self._arrived else b""
 
     # -- waiting for it ----------------------------------------------------------------------------------
 

@@ -34,7 +34,7 @@ def test_only_the_frozen_weights_that_differ_count_as_a_transfer(seeds, num_miss
     answers = {}
 
     def ask(_, question):
-        answers[question] = live.transport.answer(question)
+        answers[question] = source.answer(question)
         return answers[question]
 
     live = SimpleNamespace(transport=SimpleNamespace(ask=ask), nbytes=TRAINED + 2 * FROZEN)
@@ -48,7 +48,8 @@ def test_only_the_frozen_weights_that_differ_count_as_a_transfer(seeds, num_miss
         progress=None,
         connections=SimpleNamespace(agree=lambda numbers, **_: numbers),
     )
-    CopySource(live, state_of((0, 1), dtype), quorums, int).on_commit()
+    source = CopySource(live, state_of((0, 1), dtype), quorums, int)
+    source.on_commit()
     joiner = CopyAhead(quorums, state_of(seeds, dtype), None, int)
     found = joiner._measure(live, SimpleNamespace(address=""), TRAINED)
     missing = TRAINED + num_missing * FROZEN
