@@ -41,7 +41,7 @@ class Optimizer(torch.optim.Optimizer):
     def __init__(self, manager: Manager, optim: torch.optim.Optimizer) -> None:
         self.manager = manager
         self.optim = optim
-        manager._optimizers.append(optim)
+        manager.note_optimizer(optim)
         self._received: Any = None
         state = state_of(manager)
         number = sum(name.startswith(replica.GROUPS) for name in state.names)

@@ -66,6 +66,10 @@ class Manager(replica.Manager):
         """Pass the script's own votes before its first inner step on to DiLoCo or LocalSGD."""
         self._local = local
 
+    def note_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Record an optimizer that the program has wrapped."""
+        self._optimizers.append(optimizer)
+
     def declare_optimizers(self) -> None:
         """Let the replicas compare all wrapped optimizers, also those that a joiner has not used yet."""
         state = state_of(self)
