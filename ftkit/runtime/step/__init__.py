@@ -14,7 +14,7 @@
 * `watchdog.py` notices timeouts, and replicas that wait at different places in a script. With
   `hangups.py` and `partitions.py`, it notices peers that have died or that the network no longer reaches.
 
-The report of a death arrives in `Mailbox.deliver`, which calls `TrainingStep.abort`. That wakes the salvager.
+The report of a death arrives in `TrainingStep.hear`, which calls `abort`. That wakes the salvager.
 
 The ranks of a group exchange their status before each phase, and a failure on one rank counts for all.
 Otherwise one rank could wait in the script's own collective while another waits for a quorum. They also agree

@@ -97,7 +97,7 @@ class Worker(logging.Handler):
             elif isinstance(message, str):
                 self._answers.put(message)
             else:
-                self.engine.mailbox.deliver(message)
+                self.engine.step.hear(message)
 
     def _run(self) -> list[dict] | str | None:
         """Return the script's result, the traceback of its error, or None after a planned exit."""
