@@ -160,7 +160,7 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
             )
         why = re.sub(r"^failed to connect to all addresses; last error: \w+: \S+: ", "", text)
         return Unsent(f"no etcd server at {where} can be reached ({why})")
-    if code is grpc.StatusCode.UNIMPLEMENTED and not text:
+    if code is grpc.StatusCode.UNIMPLEMENTED and (not text or text.endswith("status: 404")):
         return NotEtcd(
             f"the gRPC server at {where} is no etcd, but probably torchft's lighthouse; ftkit cannot use "
             "that, so start `ftkit lighthouse` in its place"

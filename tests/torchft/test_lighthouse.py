@@ -63,12 +63,14 @@ def test_one_torchrun_per_group_trains_with_the_lighthouses_options(tmp_path):
 
 @pytest.mark.slow
 def test_a_grpc_server_that_is_no_etcd_is_named_as_a_lighthouse():
-    """torchft's lighthouse answers an unknown request with this status and no text."""
+    """gRPC reports this status and text when torchft's lighthouse gets an unknown request."""
 
     class Unknown(grpc.GenericRpcHandler):
         def service(self, details):
             return grpc.unary_unary_rpc_method_handler(
-                lambda _, context: context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+                lambda _, context: context.abort(
+                    grpc.StatusCode.UNIMPLEMENTED, "Received http2 header with status: 404"
+                )
             )
 
     with ThreadPoolExecutor(1) as pool:
