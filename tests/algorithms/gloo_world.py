@@ -162,7 +162,7 @@ class GlooManager:
     def step_members(self) -> tuple[str, ...]:
         return tuple(map(str, range(self._size)))
 
-    def allreduce(self, tensor: torch.Tensor, *, average: bool = True) -> Collective:
+    def allreduce(self, tensor: torch.Tensor, codec: None = None, *, average: bool = True) -> Collective:
         self.passes.note_allreduce()
         return self.collectives.reduce(Collective(self.collectives, tensor, average=average))
 

@@ -47,7 +47,7 @@ def _expected(spec: Spec) -> list[str]:
         "there is no checkpoint to resume from": spec.own_resume and spec.front == "trainer",
         # Either ftkit has saved nothing, or the script's own file can be newer than ftkit's checkpoint.
         "ALL TRAINING STATE IS LOST": restarts and spec.own_resume and not has_checkpoints,
-        "the script has loaded a state after": restarts and spec.own_resume and has_checkpoints,
+        "the script has loaded a state after": restarts and spec.own_resume and has_saves,
         "which the script has loaded, because": restarts and spec.own_resume and has_saves,
         # All replicas were lost after the final checkpoint.
         "skipping the loop, because the job has already completed": restarts and has_checkpoints,

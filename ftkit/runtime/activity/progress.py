@@ -128,8 +128,7 @@ class ProgressReporter:
 
     def _go_on(self) -> None:
         self._now.pending, self._now.blocked, self._now.since = 0, False, time.monotonic()
-        if (writer := self._writer) is not None:
-            writer.write(self._now)
+        self._write()
 
     def _write(self) -> None:
         if self._writer is not None:

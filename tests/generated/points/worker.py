@@ -10,7 +10,7 @@ import threading
 import time
 import traceback
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 
 import torch
@@ -30,6 +30,9 @@ from tests.generated.points.script import Script
 from tests.generated.points.shape import RETURNS, Shape
 from tests.generated.points.shortcuts import take_shortcuts
 
+_ONE_SIDED = ("error", "counter", "end of an iteration")
+"""Only the victim's peer would run the failed step's body, so a count of failed steps would differ between
+them. docs/loops.md forbids such a count for that reason, so this fault moves to the next point."""
 _MOST_POINTS = 1000
 _SALVAGE_S = quorums.SAVE_S
 
@@ -141,7 +144,10 @@ class Worker(logging.Handler):
         self._points.append(name)
         assert len(self._points) < _MOST_POINTS, "the script repeats an iteration forever"
         is_victim = self.index == order.shape.victim
-        if past == 0 and order.fault:
+        is_one_sided = (order.fault, order.shape.schedule, name) == _ONE_SIDED
+        if past == 0 and is_one_sided and self.manager.current_step() < order.shape.iterations:
+            self._order = replace(order, at=order.at + 1)
+        elif past == 0 and order.fault:
             self._ask("strikes", (name, self._kept_step))  # It returns when both replicas are at this point.
             if order.fault == "preemption":
                 self.engine.step.leave("a planned fault")
