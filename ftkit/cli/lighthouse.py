@@ -61,8 +61,9 @@ def run(args: argparse.Namespace) -> int:
         with replace(hidden, client_port=port, extra=(f"--listen-client-urls={urls}",)) as server:
             address = join_address(socket.gethostname() if host in WILDCARDS else host, port)
             settings = ", ".join(f"{name}={value}" for name, value in options.items())
-            print(f"etcd is ready, and the replicas get {settings}. Start each with:", file=sys.stderr)
-            print(f"export TORCHFT_LIGHTHOUSE=http://{address} PYTHONPATH={DIRECTORY}", flush=True)
+            print(f"etcd is ready, and the replicas get {settings}. Before torchrun, run:", file=sys.stderr)
+            path = f"{DIRECTORY}${{PYTHONPATH:+:$PYTHONPATH}}"
+            print(f"export TORCHFT_LIGHTHOUSE=http://{address} PYTHONPATH={path}", flush=True)
             assert server.process is not None, "it has started"
             code = server.process.wait()
             raise EtcdUnavailable(f"etcd has exited with code {code}: {server.last_words()}")

@@ -13,6 +13,8 @@ class Saving:
         self._step: int | None = None
         self._error = ""
         self._failed_step: int | None = None
+        self.has_trained = False
+        """Whether a group has committed a step. Otherwise its state may still be that in `resume_from`."""
 
     def receive(self, message: Saved) -> None:
         """Record a replica group's report that a checkpoint was saved or could not be saved."""
@@ -51,7 +53,7 @@ class Saving:
             return [] if is_complete or not step else [advice]
         if self._step is not None and self._step >= step and not self.has_failed(step):
             return [f"the checkpoint of {unit} {self._step} is saved"]
-        if not step:
+        if not step or (is_complete and not self.has_trained and not self._error):
             return []
         newest = "no checkpoint" if self._step is None else f"the checkpoint of {unit} {self._step}"
         why = f"it could not be saved ({self._error})" if self._error else "no group here has saved it"

@@ -218,6 +218,7 @@ class StatusTracker:
         group.trains, group.missed, group.step, group.why = True, False, step, ""
         group.reported.clear()
         group.blocked = None
+        self._saving.has_trained = True
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
         if lost:  # After the other line, this one would read like a second failure.
             why = f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"

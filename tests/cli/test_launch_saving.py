@@ -91,3 +91,11 @@ def test_the_exit_code_and_the_closing_lines_show_a_failed_last_checkpoint(
         assert run.wait() == code
     assert ("could not be saved (disk full)" if code else "the checkpoint of step 3 is saved") in run.text
     assert "ended well" not in run.text
+
+
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_a_run_that_has_only_read_resume_from_loses_no_step(has_trained: bool) -> None:
+    status = StatusTracker("job", ["a"], 0.0)
+    for message in (Saved("a", None), *[Trains("a", 30)] * has_trained, Exiting("a", 30, finished=True)):
+        status.receive(message, 0.0)
+    assert len(status.saved(is_complete=True)) == has_trained

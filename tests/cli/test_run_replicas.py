@@ -4,11 +4,13 @@ import os
 import re
 import signal
 import time
-from pathlib import Path
 
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.keeper.processes import parent_of
+from ftkit.lab.processes import children_of
+from ftkit.launcher.guardian import contains
 from ftkit.launcher.processes import SAME_S
 from tests.cli.conftest import alive, eventually
 
@@ -151,8 +153,9 @@ def test_a_killed_or_drained_replica_returns_while_its_neighbour_trains(node, st
         return [*dict.fromkeys(map(int, re.findall(rf"\[{name}\] trains (\d+) with 2", run.text)))]
 
     def standbys():
-        children = Path(f"/proc/{run.process.pid}/task/{run.process.pid}/children").read_text().split()
-        return len(children) == 5  # The guardian, two ranks and their standbys.
+        siblings = children_of(parent_of(pids("trainer-0")[0]))
+        # Each of the two ranks has begun as a standby, and has forked the next one.
+        return sum(contains(pid, "cmdline", "standby_rank") for pid in siblings) == 4
 
     eventually(lambda: pids("trainer-0") and pids("trainer-1") and standbys(), "both replicas train", 90)
     os.kill(pids("trainer-1")[0], signal.SIGKILL)

@@ -63,6 +63,8 @@ def main() -> None:
         committed=committed,
         step=committed if step is None else step,
     )
+    if not drivers:  # Plain DDP sometimes hangs when this function frees the model.
+        os._exit(0)
 
 
 if __name__ == "__main__":

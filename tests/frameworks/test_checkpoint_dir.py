@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -107,7 +108,8 @@ def test_a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one(job: S
     final = job.store.checkpoints()[0]
     assert (final.step, final.info["reason"]) == (20, "final")
     assert job.exported_weights() == expected["weights"]
-    again, result = job.finish(1)
+    shutil.rmtree(job.own[1])
+    again, result = job.finish(1, *job.own)
     assert (trained(again), result) == ([], expected)
     assert "single sample" not in again[0].stderr()
     assert job.store.checkpoints()[0].name == final.name

@@ -23,7 +23,7 @@ def test_a_replica_started_after_the_end_exits_and_a_new_run_trains(
     """Otherwise the replica would train from scratch alone, and might overwrite the job's result."""
     c = cluster(etcd_url)
     c.hold_at(20)
-    groups = c.start_all(3, "--steps", 30, expected_replicas=3)
+    groups = c.start_all(3, "--steps", 30, "--start-again", expected_replicas=3)
     groups[2].process.kill()
     c.hold_at(None)
     assert [end["step"] for end in c.wait_end(groups[:2])] == [30, 30]

@@ -39,7 +39,10 @@ def test_one_torchrun_per_group_trains_with_the_lighthouses_options(tmp_path):
     command = [sys.executable, "-m", "ftkit", "lighthouse", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as lighthouse:
         try:
-            exported = dict(word.split("=") for word in lighthouse.stdout.readline().split()[1:])
+            line = f'{lighthouse.stdout.readline()}echo "$TORCHFT_LIGHTHOUSE" "$PYTHONPATH"'
+            values = subprocess.check_output(["/bin/sh", "-c", line], env={"PYTHONPATH": "own"}, text=True)
+            exported = dict(zip(("TORCHFT_LIGHTHOUSE", "PYTHONPATH"), values.split(), strict=True))
+            assert exported["PYTHONPATH"].endswith(":own")
 
             def train(group, port):
                 torchrun = [

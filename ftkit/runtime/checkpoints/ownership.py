@@ -84,7 +84,7 @@ class Ownership(Feature):
                 self._refusal = (
                     f"this command has trained nothing, because the checkpoint in {url} already has all its "
                     f"steps, but {verdict.why}. To train it from the start, {_APART}. To run only the rest "
-                    "of the script, also pass the old directory as resume_from"
+                    "of the script, also pass the old directory as resume_from (--resume-from)"
                 )
 
     def _is_left_to(self, writer: str) -> bool:
