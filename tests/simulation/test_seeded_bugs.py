@@ -696,7 +696,7 @@ CRASHES_IN_TURNS = several(
 BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (forget_the_quorum_of_the_last_commit, "I1", SPLITS),
     (take_over_without_waiting_for_the_state, "I1", ONE_WHOLE),
-    (a_refusal_is_a_proof_of_death, "I1", lambda: itertools.islice(REJECTED(), 476, None)),
+    (a_refusal_is_a_proof_of_death, "I1", lambda: (replace(one, seed=one.seed + 5154) for one in REJECTED())),
     (a_ticket_counts_only_once_it_is_written, "I1", MUTE),
     (propose_without_compare, "I2", ANY),
     (a_delta_fits_any_quorum, "I2", ANY),

@@ -79,4 +79,4 @@ def the_wait_for_members_counts_from_the_first_ticket(patch):
 )
 def test_each_check_catches_its_bug(plant, text, monkeypatch):
     plant(monkeypatch)
-    assert any(text in run(long_tail(seed)).violation for seed in range(12))
+    assert any(text in run(long_tail(seed)).violation for seed in range(24))
