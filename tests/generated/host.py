@@ -271,6 +271,8 @@ class Replica(Host):
 
     def _await_victim(self, number: int) -> None:
         """Slow down when the victim is due, or this tiny job would end before its return."""
+        if number > self.order["after"] and self._faults[number].hits_all:
+            return  # This process is a victim too, and the next ones start only after its exit.
         self._steps_alone += 1
         if number >= 0 and (overdue := self._steps_alone - self._faults[number].absence) >= 0:
             Path(f"due-{number}").touch()
