@@ -141,7 +141,8 @@ def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Jo
     restarted = run.start(1, *ENDLESS, "--mount", unreadable)
     run.wait_step(restarted, last_step(groups) + 2)
     assert restarted[0].events("healed")
-    (line,) = (line for line in restarted[0].stderr().splitlines() if "checkpoint" in line)
+    own = [line for line in restarted[0].stderr().splitlines() if "in the argument --mount" not in line]
+    (line,) = (line for line in own if "checkpoint" in line)
     assert "cannot be read. This replica can join a running job without it" in line
 
 
