@@ -1,10 +1,12 @@
 """Unrelated commands that share an etcd and the default job name stay apart."""
 
 import signal
+from functools import partial
 
 import pytest
 
 from ftkit.config.release import release
+from ftkit.etcd import etcd3
 from tests.cli.conftest import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_server"), pytest.mark.timeout(400)]
@@ -110,6 +112,10 @@ def test_the_pod_of_an_edited_job_waits_for_the_deleted_job_and_resumes(start, t
     old.says("stepped", 120)
     assert submit(1, "new").wait(120) == 2
     old.signal(signal.SIGTERM)
+    with etcd3.client(*own_etcd.url.removeprefix("http://").split(":")) as etcd:
+        # A forked start takes less time than the old keeper needs to report the signal.
+        stats = partial(etcd.get_prefix, "/ftkit/j/stats")
+        eventually(lambda: any(b'"is_leaving":true' in value for value, _ in stats()), "the report", 60)
     new = submit(1, "new")
     new.says("the replicas of another run, which are leaving", 120)
     (tmp_path / "hold").unlink()

@@ -4,6 +4,6 @@ from pathlib import Path
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 _WITHOUT_MANAGER = {"ddp", "gossip", "peers", "tiny_lm"}
-_TESTED_APART = {"ray_train", "train_titan", "train_titan_recipe"}
-"""Ray's example runs only in the closed network of tests/deploy, and the other two need torchtitan."""
+_TESTED_APART = {"nvidia_resiliency", "ray_train", "train_titan", "train_titan_recipe"}
+"""Ray's example runs only in the closed network of tests/deploy, and the others need further packages."""
 PORTED = sorted({path.stem for path in EXAMPLES.glob("*.py")} - _WITHOUT_MANAGER - _TESTED_APART)

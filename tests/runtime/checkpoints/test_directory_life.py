@@ -242,7 +242,7 @@ BUGS = {
         (CheckpointStore, "_is_intact", lambda *_: True),
         Life.damage_frozen_weights_while_training,
     ),
-    "silent start": ((resume.logger, "disabled", True), Life.train),
+    "silent start": ((logging.getLogger(resume.__name__), "disabled", True), Life.train),
     "undid an edit": (
         (Contents, "record_setup", lambda *_, **__: None),
         partial(Life.edit, which={"freeze"}),
