@@ -2,11 +2,14 @@
 
 The description holds the optimizers' hyperparameters, and hashes of the following:
 
-* Each argument, except those whose flag names a secret.
+* Each argument.
 * The script, and each Python, YAML, TOML, JSON or similar file that an argument names. Of a file over 1 MiB,
   only the size and the first MiB count. A file that cannot be read within 5 s is left out.
-* Each variable whose name occurs in those files, except secrets and variables such as `RANK`, which say
-  where a process runs.
+* Each variable whose name occurs in those files, except the known variables of launchers, schedulers and
+  hosts, such as `LOCAL_RANK`, which say where a process runs.
+
+A credential, such as `--api-key` or `HF_TOKEN`, may be renewed during a run, so its value is left out. A name
+that might mean either, such as `--eos-token`, counts. Its value gets a slow hash, as a stored password does.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import torch
@@ -42,12 +45,22 @@ _FLAG = re.compile(r"(--[A-Za-z][\w.-]{0,80}|-[A-Za-z]{1,3})(?:=|$)|([+~]*[A-Za-
 _QUOTED = re.compile(rb"""['"{:]([A-Za-z_]\w*)(?=['"},:])""")
 """A name that may be a variable's, as in `environ["LR"]`, `${LR}` or `${oc.env:LR,0.1}`."""
 _OF_THE_PLACE = re.compile(
-    r"(FTKIT|SLURM(?!_ARRAY_TASK_ID)|TORCH|NCCL|GLOO|CUDA|OMP|MKL|OMPI|PMIX?|PET|POD|KUBERNETES|RAY|SSH|XDG)_?.*"
-    r"|(.*_)?(RANK|WORLD_SIZE|HOST|HOSTNAME|ADDR|PORT|VISIBLE_DEVICES|REPLICAS?|NODE|HOME|CACHE|PROXY)(_.*)?"
-    r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_",
-    re.IGNORECASE,
+    r"(FTKIT|SLURM(?!_ARRAY_TASK_ID)|TORCH(ELASTIC|FT|_NCCL|_DISTRIBUTED)|NCCL|GLOO|OMPI|PMIX?|PET|KUBERNETES"
+    r"|RAY_(ADDRESS|JOB|NODE)|SSH|XDG)(_.*)?"
+    r"|((LOCAL|GLOBAL|GROUP|ROLE|NODE|MACHINE|WORKER|REPLICA)_)?(RANK|WORLD_SIZE)"
+    r"|(.*_)?(HOST|HOSTNAME|ADDR|PORT|VISIBLE_DEVICES|CACHE_DIR)|(OMP|MKL)_NUM_THREADS"
+    r"|(POD|NODE|HOST|REPLICA|REPLICA_GROUP)_(NAME|NAMESPACE|ID|UID|IP|INDEX)|NUM_REPLICA(_GROUP)?S"
+    r"|((HF|TORCH|CUDA)_)?HOME|(HF_\w+|TRANSFORMERS)_CACHE|(?i:(HTTPS?|ALL|NO)_PROXY)"
+    r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_"
 )
-"""The variables that say where and how a process runs, rather than what it trains."""
+"""The variables that say where and how a process runs. Any other variable may decide what it trains."""
+_CREDENTIAL = re.compile(
+    r"(?i)(?:passw(?:or)?d|passphrase|secret|credentials?"
+    r"|(?<![a-z])(?:api|access|auth|bearer|private|secret|session|hf|hub|wandb)[-_.]?(?:token|key)(?:[-_]id)?)$"
+)
+"""The end of a name whose value can only be a credential."""
+_SLOW_ROUNDS = 600_000
+"""The rounds of PBKDF2 for a value that may be a secret. They take about a tenth of a second."""
 
 
 def own_experiment(
@@ -77,7 +90,7 @@ def own_experiment(
         training=training.index,
         trial=training.trial,
         command=short_hash([Path(script).name, *arguments, settings.checkpoint_dir]),
-        facts={name: short_hash(value) for name, value in facts.items()},
+        facts={name: _hash(name, value) for name, value in facts.items()},
         files={name: short_hash(found) for name, found in files.items()},
         options={name: _short(text) for name, text in as_constructed(optimizers).items()},
     )
@@ -91,7 +104,7 @@ def _has_named_replica(settings: Settings) -> bool:
 
 
 def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:
-    """Return the values of each flag, except secrets. Even the hash of a weak password would reveal it."""
+    """Return the values of each flag. A credential's flag counts only for the words after its value."""
     found = defaultdict[str, list[str]](list)
     name = "the arguments without a flag"
     for word in words:
@@ -99,13 +112,16 @@ def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:
             name = f"the argument {flag[1] or flag[2]}"
         value = word[flag.end() :] if flag else word
         found[name] += [value] if value else []
-    return {name: values for name, values in found.items() if not names_secret(name)}
+    for name in [*filter(_CREDENTIAL.search, found)]:
+        if rest := found.pop(name)[1:]:
+            found[name] = rest
+    return found
 
 
 def _named_variables(contents: Sequence[bytes], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables whose names occur in the script or its configuration files."""
     names = {name.decode() for content in contents for name in _QUOTED.findall(content)} & environ.keys()
-    kept = (name for name in sorted(names) if not (_OF_THE_PLACE.fullmatch(name) or names_secret(name)))
+    kept = (name for name in sorted(names) if not (_OF_THE_PLACE.fullmatch(name) or _CREDENTIAL.search(name)))
     return {f"the variable {name}": environ[name] for name in kept}
 
 
@@ -126,6 +142,16 @@ def _read_file(path: Path) -> tuple[int, bytes]:
         raise FileNotFoundError(path)
     with path.open("rb") as file:
         return path.stat().st_size, file.read(_READ_BYTES)
+
+
+def _hash(name: str, value: object) -> str:
+    return short_hash(_slow_hash(name, repr(value)) if names_secret(name) else value)
+
+
+@cache  # A search creates a manager for each trial.
+def _slow_hash(name: str, text: str) -> bytes:
+    """Return a hash from which a weak password is expensive to guess."""
+    return hashlib.pbkdf2_hmac("sha256", text.encode(), name.encode(), _SLOW_ROUNDS)
 
 
 def _short(text: str) -> str:

@@ -67,12 +67,13 @@ class Process:
         elif one.launcher == "kubernetes":
             found["JOB_COMPLETION_INDEX"] = str(self.index)
             found["FTKIT_RUN_ID"] = one.run_id or f"uid-{self.number}"
-        found |= {"DROPOUT": str(one.variable)}
+        found |= {"LORA_RANK": str(one.variable)}  # This name resembles that of a launcher's variable.
         return {name: value for name, value in found.items() if value}
 
     def arguments(self):
         """Return the script's arguments. Its rate comes from elsewhere, so only the optimizer shows it."""
-        return ["--data", str(self.submission.argument), *["--prune"] * self.prunes]
+        # The flag's name resembles that of a secret.
+        return ["--data-key", str(self.submission.argument), *["--prune"] * self.prunes]
 
 
 PRUNED = 8

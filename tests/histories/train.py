@@ -14,7 +14,7 @@ import ftkit
 
 NUM_EXPERIMENTS = 9
 parser = argparse.ArgumentParser()
-parser.add_argument("--data", type=int)
+parser.add_argument("--data-key", type=int)
 parser.add_argument("--prune", action="store_true")
 arguments = parser.parse_args()
 host = socket.gethostname()
@@ -52,4 +52,4 @@ def train(experiment, *, is_pruned=False):
 if arguments.prune:
     with contextlib.suppress(Pruned):
         train(NUM_EXPERIMENTS - 1, is_pruned=True)
-train(arguments.data + 2 * int(os.environ["DROPOUT"]) + 4 * rate)
+train(arguments.data_key + 2 * int(os.environ["LORA_RANK"]) + 4 * rate)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from ftkit.config import Settings
-from ftkit.core.experiment import Relation, compare
+from ftkit.core.experiment import Relation, compare, short_hash
 from ftkit.core.model import Finished, Run
 from ftkit.errors import QuorumTimeout
 from ftkit.runtime.experiment import own_experiment
@@ -51,6 +51,42 @@ def describe(tmp_path_factory, monkeypatch):
 def test_a_doubt_names_what_differs(describe, changes, named):
     verdict = compare(describe("other", **changes), describe("first"))
     assert verdict[:2] == (Relation.UNKNOWN, f"it differs from first in {named}")
+
+
+@pytest.mark.parametrize(
+    "flag",
+    ["--key-dim", "--eos-token", "--sort-key", "--token", "--low-pass", "--secret-size", "tok.pad_token"],
+)
+def test_an_argument_counts_although_its_name_resembles_a_secret_s(describe, flag):
+    first, other = (describe(f"r{value}", f"{WORDS} {flag}={value}") for value in (1, 2))
+    assert compare(other, first)[:2] == (Relation.UNKNOWN, f"it differs from r1 in the argument {flag}")
+    assert compare(describe("same", f"{WORDS} {flag}=1"), first).relation is Relation.SAME
+    assert first.facts[f"the argument {flag}"] != short_hash(["1"])
+
+
+def test_the_words_after_a_credential_count(describe):
+    first, other = (describe(data, f"--api-key hunter2 {data}") for data in ("books", "news"))
+    assert compare(other, first).relation is Relation.UNKNOWN
+
+
+def differs_in(describe, variable):
+    files = {"train.py": f"print(os.environ['{variable}'])"}
+    first, other = (describe(f"r{value}", files=files, **{variable: value}) for value in "12")
+    return compare(other, first).relation is not Relation.SAME
+
+
+def test_a_variable_counts_although_its_name_resembles_a_place_s_or_a_secret_s(describe):
+    names = """LORA_RANK rank NODE_DROPOUT USE_CACHE TORCH_DTYPE TORCH_COMPILE RAYS RAY_SAMPLES PROXY_LOSS
+        PETS POD_WEIGHT CUDA_GRAPHS DATA_HOME REPLICA_NOISE EOS_TOKEN SORT_KEY SLURM_ARRAY_TASK_ID"""
+    assert [name for name in names.split() if not differs_in(describe, name)] == []
+
+
+def test_no_variable_of_a_launcher_a_host_or_a_login_counts(describe):
+    names = """RANK LOCAL_RANK GROUP_RANK NODE_RANK LOCAL_WORLD_SIZE MASTER_ADDR MASTER_PORT
+        TORCHELASTIC_RESTART_COUNT REPLICA_GROUP_ID NUM_REPLICA_GROUPS SLURM_PROCID POD_NAME HOSTNAME HF_HOME
+        CUDA_VISIBLE_DEVICES https_proxy
+        WANDB_API_KEY AWS_SECRET_ACCESS_KEY AWS_ACCESS_KEY_ID AWS_SESSION_TOKEN PGPASSWORD"""
+    assert [name for name in names.split() if differs_in(describe, name)] == []
 
 
 def test_outputs_places_spellings_and_secrets_are_no_differences(describe):
