@@ -10,7 +10,6 @@ import os
 import random
 import socket
 import sys
-import sysconfig
 import time
 import warnings
 from collections.abc import Sequence
@@ -20,6 +19,8 @@ from typing import Any
 
 _HARMLESS = {"/dev/null", "/dev/urandom", "jemalloc_bg_thd"}
 """The files and threads that a fork may leave behind. pyarrow's allocator copes without its thread."""
+_UNSEEDED = "datasets.fingerprint"
+"""This module's generator only names cache files and is never seeded, so a successor seeds it anew."""
 _FEW_DRAWS = 100
 
 
@@ -28,25 +29,22 @@ class ForkCheck:
 
     def __init__(self) -> None:
         self._resources = _resources()
-        self._modules: set[str] = set()
+        self._generators: set[object] = set()
         self._states: list[object] = []
         self._python = random.Random()
 
     def note_generators(self) -> None:
         """Record the global generators. Call this between torch's import and those of the user's modules."""
-        self._modules, self._states = set(sys.modules), _states()
+        self._generators = {one for name in [*sys.modules] for one in _generators_of(name)}
+        self._states = _states()
         self._python.setstate(random.getstate())
 
     def objection(self) -> str:
         """Return why this process must not be forked, or ""."""
         if _states() != self._states or not _leads_to(self._python, random.getstate()):
             return "an import has seeded or used a global random generator"
-        kinds = _generator_types()
-        installed = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-        for name in sorted(sys.modules.keys() - self._modules):
-            found = getattr(sys.modules[name], "__dict__", {})
-            is_own = not (found.get("__file__") or installed[0]).startswith(installed)
-            if is_own and any(issubclass(type(value), kinds) for value in found.values()):
+        for name in sorted(sys.modules.keys() - {_UNSEEDED}):
+            if not self._generators.issuperset(_generators_of(name)):
                 return f"{name} has created a random generator"
         if pid := _fork():  # OpenBLAS ends its threads before a fork, and starts them again when needed.
             os.waitpid(pid, 0)
@@ -78,6 +76,8 @@ def fork_successor(descriptors: Sequence[int]) -> bool:
         os.dup2(descriptor, number)
     sys.modules["torch"].default_generator.seed()  # Python has given `random` a new seed itself.
     sys.modules["numpy.random"].seed()
+    for generator in _generators_of(_UNSEEDED):
+        generator.seed()
     with suppress(OSError), socket.socket(fileno=os.dup(0)) as orders:
         orders.send(b"%d" % os.getpid())
     return True
@@ -113,6 +113,9 @@ def _leads_to(earlier: random.Random, state: object) -> bool:
     return False
 
 
-def _generator_types() -> tuple[type[Any], ...]:
+def _generators_of(name: str) -> list[Any]:
+    """Return a module's variables that are random generators with a state."""
     numpy = sys.modules["numpy.random"]
-    return random.Random, numpy.Generator, numpy.RandomState, sys.modules["torch"].Generator
+    kinds = random.Random, numpy.Generator, numpy.RandomState, sys.modules["torch"].Generator
+    values = [*getattr(sys.modules.get(name), "__dict__", {}).values()]
+    return [one for one in values if issubclass(type(one), kinds) and type(one) is not random.SystemRandom]

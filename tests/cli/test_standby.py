@@ -96,6 +96,12 @@ def test_each_restart_finds_a_standby_with_new_seeds_although_only_the_first_one
         pytest.param(
             "import numpy\nrng = numpy.random.default_rng()", "slow has created", marks=pytest.mark.extended
         ),
+        pytest.param(
+            "import random, sysconfig\nrng = random.Random()\n"
+            "__file__ = sysconfig.get_path('purelib') + '/slow.py'",
+            "slow has created",
+            id="installed package",
+        ),
         pytest.param("import random\nrandom.seed(0)", "has seeded", marks=pytest.mark.extended),
         pytest.param("import torch\ntorch.manual_seed(0)", "has seeded", marks=pytest.mark.extended),
     ],
@@ -110,6 +116,21 @@ def test_a_standby_is_not_forked_if_an_import_has_left_what_must_not_be_shared(s
     eventually(lambda: len(pids(run, "trains")) == 2, "the restart", PATIENCE_S)
     assert importers(tmp_path) >= set(pids(run, "trains"))
     assert len(re.findall(f"imports its modules anew, because .*{why}", run.text)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_standby_with_datasets_is_forked_and_draws_other_fingerprints(start, tmp_path):
+    pytest.importorskip("datasets")
+    (tmp_path / "slow.py").write_text(f"{SLOW}import datasets\nfrom torch import default_generator")
+    draw = "import datasets\nprint('fingerprint', datasets.fingerprint.generate_random_fingerprint())\n"
+    (tmp_path / "train.py").write_text(draw + TRAIN)
+    run = start("launch", "--groups", 1, "--standby", "slow", "--", "train.py")
+    eventually(lambda: waiting(run, 1), "a new standby", PATIENCE_S)
+    os.kill(pids(run, "trains")[0], signal.SIGKILL)
+    eventually(lambda: len(pids(run, "trains")) == 2, "the restart", PATIENCE_S)
+    assert len(importers(tmp_path)) == 1
+    assert len(set(re.findall(r"fingerprint (\w+)", run.text))) == 2
 
 
 @pytest.mark.slow
