@@ -99,6 +99,57 @@ def test_each_advice_for_a_changed_command_that_finds_its_checkpoint_finished_wo
 
 
 @pytest.mark.extended
+def test_each_advice_for_a_standalone_command_that_meets_a_live_job_works(start, tmp_path, own_etcd):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("steps(3)", "steps(10**6)").replace("while", "if"))
+    (tmp_path / "hold").touch()
+
+    def submit(*flags, **env):
+        return start("run", *flags, "--etcd", own_etcd.url, "train.py", env={"RATE": "1", **env})
+
+    submit("--replica-id", "a").says("stepped", 120)
+    refused = submit("--standalone")
+    assert refused.wait(120) == 2
+    assert "(FTKIT_JOB)" in refused.text
+    assert "without --standalone" in refused.text
+    submit("--standalone", FTKIT_JOB="own").says("stepped", 120)
+    submit().says("stepped", 120)
+
+
+TRIALS = """
+import os, optuna, torch, ftkit
+
+def objective(trial):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), trial.suggest_int("rate", 1, 2))
+    own = {"checkpoint_dir": os.environ["OWN"].format(trial.number)} if "OWN" in os.environ else {}
+    with ftkit.Manager(**own) as manager:
+        model, optimizer = ftkit.prepare(manager, model, optimizer)
+        for step in manager.steps(3):
+            optimizer.zero_grad()
+            model(torch.ones(1)).backward()
+            optimizer.step()
+    print("weight", model.module.weight.item())
+    return 0.0
+
+optuna.create_study(sampler=optuna.samplers.GridSampler({"rate": [1, 2]})).optimize(objective)
+"""
+
+
+@pytest.mark.extended
+def test_each_advice_for_trials_that_share_a_directory_works(start, tmp_path):
+    pytest.importorskip("optuna")
+    (tmp_path / "train.py").write_text(TRIALS)
+    refused = start("run", "--standalone", "train.py", env={"OWN": "shared"})
+    assert refused.wait(120) == 2
+    assert "Give each trial its own checkpoint_dir" in refused.text
+    for env in {"OWN": "trial-{}"}, {"FTKIT_CHECKPOINT_DIR": "all"}:
+        advised = start("run", "--standalone", "train.py", env=env)
+        assert advised.wait(120) == 0
+        assert {line for line in advised.out if "weight" in line} == {"weight -3.0", "weight -6.0"}
+
+
+@pytest.mark.extended
 def test_the_pod_of_an_edited_job_waits_for_the_deleted_job_and_resumes(start, tmp_path, own_etcd):
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "hold").touch()
