@@ -67,12 +67,37 @@ def _of_trace(system: str) -> Callable[[Any], Any]:
     return pick
 
 
+def _causes_of(system: str) -> Callable[[Any], Any]:
+    of_row, of_causes = (_where(part, "system", system) for part in ("rows", "causes"))
+    return lambda results: of_row(results) | of_causes(results)
+
+
+def _loss_of(system: str, figure: str = "lost_s") -> Callable[[Any], Any]:
+    """Return a function that picks one of a system's losses, less the floor."""
+    return lambda results: {
+        "lost_s": _where("rows", "system", system)(results)[figure] - results["floor_spread_s"][0]
+    }
+
+
 def _ranged(name: str, digits: int = 2) -> str:
     """Return the format string for a result that holds a median, a minimum and a maximum."""
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
 
 
 _GOODPUT = "ftkit bench goodput --return-after 0"
+_REPLAY = "ftkit bench goodput --trace build/piece.csv --trials 1"
+_REPLAYED = ("ftkit", "torchft", "torchrun")
+_OF_KILLS = f"{_REPLAY} --failure kill --undisturbed 12"
+_WITH_ALL = f"{_OF_KILLS} --systems {','.join(_REPLAYED)}"
+_TOTALS = {
+    "Loss, s": "{lost_s:,.0f}",
+    "Over torchft's": "{ratio:.2f}",
+    "Usual step with 32 nodes, ms": "{step_ms:,}",
+    "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
+    "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
+    "Total, s": "{total_s:,.0f}",
+    "Total over torchft's": "{total_ratio:.2f}",
+}
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
 TABLES = {
@@ -98,22 +123,47 @@ TABLES = {
         },
     ),
     "trace": Table(
-        "ftkit bench goodput --trace build/piece.csv --systems ftkit,torchft --failure kill --trials 1 "
-        "--undisturbed 12",
+        _WITH_ALL, "System", _TOTALS, {name: Row(name, "", _of_trace(name)) for name in _REPLAYED}
+    ),
+    "causes": Table(
+        _WITH_ALL,
         "System",
         {
-            "Loss, s": "{lost_s:,.0f}",
-            "Over torchft's": "{ratio:.2f}",
-            "Usual step with 32 nodes, ms": "{step_ms:,}",
-            "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
-            "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
-            "Total, s": "{total_s:,.0f}",
-            "Total over torchft's": "{total_ratio:.2f}",
+            "Setup, s": "{setup_s:,.0f}",
+            "Joiner's wait, s": "{joiners_wait_s:,.0f}",
+            "Detection, s": "{detection_s:,.0f}",
+            "Transfer, s": "{transfer_s:,.0f}",
+            "Repeated work, s": "{repeated_work_s:,.0f}",
+            "Regrouping, s": "{regrouping_s:,.0f}",
+            "Samples skipped or repeated": "{samples_lost_or_repeated}",
         },
+        {name: Row(name, pick=_causes_of(name)) for name in _REPLAYED},
+    ),
+    "link": Table(
+        f"{_OF_KILLS} --systems ftkit,torchft --state-mib 4 --transfer-ms 1000",
+        "System",
+        _TOTALS,
+        {name: Row(name, pick=_of_trace(name)) for name in ("ftkit", "torchft")},
+    ),
+    "faults": Table(
+        f"{_REPLAY} --undisturbed 2",
+        "Case",
+        {"Loss, s": "{lost_s:,.0f}"},
         {
-            f"{case}/{system}": Row(system, flags, _of_trace(system))
-            for case, flags in (("kills", ""), ("link", "--state-mib 4 --transfer-ms 1000"))
-            for system in ("ftkit", "torchft")
+            "silence/ftkit": Row(
+                "Silence, ftkit", "--failure silence --systems ftkit,torchft", _loss_of("ftkit")
+            ),
+            "silence/torchft": Row(
+                "Silence, torchft", "--failure silence --systems ftkit,torchft", _loss_of("torchft")
+            ),
+            "default/kills": Row(
+                "Kills, ftkit's defaults", "--systems ftkit-default", _loss_of("ftkit-default")
+            ),
+            "default/notices": Row(
+                "Notices, ftkit's defaults",
+                "--systems ftkit-default",
+                _loss_of("ftkit-default", "lost_with_notices_s"),
+            ),
         },
     ),
     "kills": Table(

@@ -2,6 +2,16 @@
 
 Each node is a fork. With ftkit and torchft it is the trainer itself, and ftkit then forks its keeper.
 With torchrun it is the agent, which forks its workers.
+
+These trials have chosen the best settings. Most of torchft's nodes notice a lost node only through the gloo
+timeout. With 2 s it loses more, and with 0.5 s its 32 nodes keep timing out. Heartbeats that expire after
+0.25 s gain nothing. torchrun loses about a tenth more if both times of its rendezvous are a second longer.
+
+ftkit's keeper is forked too, after a further delay as long as the measured start of a real one. A restarted
+trainer needs 10 s again, except with the best settings of torchft and torchrun. All systems run under Linux's
+policy `SCHED_BATCH`, and look up hosts only in `/etc/hosts`. ftkit and torchft save checkpoints only if the
+trace loses all nodes at once. With a slow transfer, every worker of torchrun sleeps when it loads the
+checkpoint.
 """
 
 from __future__ import annotations
