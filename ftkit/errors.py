@@ -85,7 +85,15 @@ class CheckpointError(FtkitError):
 
 
 class StorageError(CheckpointError):
-    """The storage for checkpoints is unreachable, is full, or refuses access."""
+    """The storage for checkpoints is unreachable, is full, or refuses access.
+
+    If the mount or the store hangs at the start, the replicas log the request that waits. They raise this
+    error after `timeout`, or after 30 s if that is longer. A read of tensors may take ten times as long.
+
+    If the final checkpoint of a finished training cannot be written, and no SIGTERM has arrived, ftkit
+    retries for as long as the unsaved steps took, between ten minutes (`heal_timeout`) and an hour
+    (`quorum_timeout`).
+    """
 
 
 class CheckpointDamaged(CheckpointError):
@@ -135,6 +143,9 @@ class Left(SystemExit):
     once. When Lightning repeats the end of the epoch, ftkit restores the values of `self.log`, but not
     torchmetrics or lists of outputs. It logs a hook that fails for that reason, and continues. Hugging Face
     may call `on_epoch_end` twice for the last epoch.
+
+    Under Fabric and Accelerate, a resumed job repeats the code after an epoch's data loop only if the
+    checkpoint was written during a validation.
     """
 
     def __init__(self, why: str) -> None:

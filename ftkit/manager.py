@@ -172,6 +172,10 @@ class Manager(DeprecatedManagerNames):
 
         If a joining replica alone breaks out of this loop or of `steps` in an uncommitted iteration, it fails
         as soon as it runs or saves a model, asks for the writer, or exits. Its launcher then restarts it.
+
+        The code before the data loop may draw random numbers, such as a recommender's negative samples. A
+        resumed job draws the same ones as an uninterrupted job. A replica that joins draws those of its peers
+        if all have the same seed, and otherwise new ones.
         """
         if start > self._loops.script.epoch:
             self._loops.move_to({"epoch": start})
@@ -244,6 +248,9 @@ class Manager(DeprecatedManagerNames):
         If the job begins another epoch during the rehearsal, this replica runs the rest of the old epoch's
         body once, and ftkit undoes the effects on the schedulers and on the dicts in `state`. If the job has
         finished meanwhile, the replica exits with code 0.
+
+        Each joiner rehearses for an hour or two after a replica was killed as hung, because that replica may
+        only have had a slow first step.
         """
         self._driver.join(may_rehearse=False)
 

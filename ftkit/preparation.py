@@ -130,6 +130,16 @@ def prepare(
     has evaluated in this epoch. Once training has begun, it also does so for a loader on which the script has
     never trained.
 
+    A subclass of `DistributedSampler` may fix its sizes in its constructor, as many bucket samplers do. With
+    `num_replicas=1`, ftkit then deals out that sampler's own batches instead of DDP's, and warns. If it reads
+    `self.rank` in `__iter__`, pass `num_replicas=manager.planned_world_size, rank=0` to get DDP's batches.
+
+    Data shares may have different lengths. An epoch lasts as long as the longest, and the other ranks add no
+    gradient in its last steps. A resume restores the order of each rank's share. With another number of
+    ranks, it warns and continues at the same fraction of the epoch.
+
+    The comparison of the ranks' loaders draws up to 131,072 indices from a sampler, up to three times.
+
     Args:
         manager: the manager of this replica.
         objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of

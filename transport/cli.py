@@ -1,6 +1,9 @@
 """Implement `python -m transport`, the command that serves or fetches a safetensors file or a folder.
 
 This module defines flags, messages and exit codes. `state/` and `joiner/download.py` do the work.
+
+If `fetch` saves a state that a process has published, tied or transposed tensors need twice the state's size
+on disk for a moment. `complex128` is stored as plain bytes.
 """
 
 from __future__ import annotations

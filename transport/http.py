@@ -1,6 +1,10 @@
 """Serve this process's published state over HTTP, and fetch states from peers.
 
 This module connects `source/` and `joiner/`, and defines their defaults.
+
+Joiners do not pass chunks on if they receive into GPU memory, or if the state has fewer than two chunks per
+joiner. `reuse=True` fetches the whole state if it is smaller than 256 KiB, or if less than 2 % of it could be
+skipped. Beyond 256 connections, a source answers with status 503, and `fetch` retries until its deadline.
 """
 
 from __future__ import annotations

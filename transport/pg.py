@@ -22,6 +22,24 @@ Checksums would almost double the CPU time of a transfer over gloo.
 
 The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
 because the operation could otherwise still write into memory later.
+
+A job with `transport="pg"` still uses HTTP in these cases:
+
+* The transfer over the group fails or times out.
+* The job uses DiLoCo or LocalSGD, or the source has another sharding layout.
+* The joiner copies tensors while the others train, because it is not in the group yet.
+* The group uses gloo, and there are more joiners than sources, the state has GPU tensors, or the source is on
+  the same host.
+
+The caller of `DistributedTransport.configure` must follow these rules with an NCCL group:
+
+* It must already have its communicator, so run a collective first. If the group also has a gloo backend, pass
+  `device="cuda"` to `Group.of`.
+* Do not call NCCL on the same GPU during `fetch`, or between `publish` and `withdraw`, because the transport
+  uses it from another thread.
+* Set `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, or torch's watchdog terminates the process after a network error.
+* If a peer fails during its first message, torch's call may block until it times out. The fetch continues
+  over HTTP. Do not use or destroy the group afterwards.
 """
 
 from __future__ import annotations

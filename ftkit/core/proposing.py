@@ -2,6 +2,9 @@
 
 A quorum is the set of replicas that train together. Up to three replicas may try to write it, each after a
 different delay. The module does no I/O: its inputs are the cached etcd keys and the current time.
+
+A replica that misses a join's quorum connects during that quorum's first step, and joins at the end of that
+step. Later replicas wait until the members have trained for one second.
 """
 
 from __future__ import annotations

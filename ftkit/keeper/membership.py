@@ -3,6 +3,16 @@
 `Membership` runs the keeper's state machine (`core_driver.py`) on a background thread of the caller's
 process. The protocol is that of a training job. The thread takes the part of the ranks: it asks for a quorum
 as soon as the last one has ended, so the program's own threads never hold up a peer.
+
+Such a member differs from a trainer's keeper in these ways:
+
+* A member asks for the next quorum as soon as its own has ended or a peer's lease is gone. A proposer that
+  sees a joiner's ticket aborts the quorum.
+* A member gives its quorum up before its lease can expire, so there is no `outage_grace`, and a takeover
+  waits for only one second.
+* The first id in an empty etcd comes from the clock. A member asks at most ten times per second, so the ids
+  do not outrun the clock (invariant I9).
+* The job's `config` has `membership_only`, which keeps such members and trainers apart.
 """
 
 from __future__ import annotations
@@ -129,7 +139,11 @@ class Membership(Closing):
 
     The constructor returns when the process is registered. From then on, a background thread keeps it in
     the job's quorums until `close`, the end of the `with` block or the end of the interpreter. Any thread may
-    call the methods, but a forked child process may not.
+    call the methods.
+
+    A forked child, such as a loader's worker, cannot use its parent's membership and does not disturb it.
+    gRPC logs a line at each fork unless you set `GRPC_ENABLE_FORK_SUPPORT=0`. Start processes that register
+    themselves with `spawn` or `subprocess`.
 
     Args:
         name: a name that no other live member has. The default is the setting `replica_id`.

@@ -6,6 +6,10 @@ a second time. Its first inner step is therefore a *dry run*, whose update sees 
 script reaches the point of the save, the values other than tensors are loaded again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
+
+`ftkit.DataLoader` takes the batch of the dry run back. Another loader loses that batch, and a tensor that the
+script changes before `optimizer.step()` changes twice. A resume needs no dry run if `state` has only models,
+optimizers and loaders.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The setting `log_format="json"` turns this on. It applies to the whole process, and cannot be turned off
 again.
+
+A trainer converts everything that Python writes to standard error once it has created its `Manager`. Handlers
+that write to files keep their formats. Standard output is converted only under ftkit's launchers, because
+another program may be parsing it. `ftkit launch` also converts earlier output, and that of C libraries and
+child processes.
 """
 
 from __future__ import annotations

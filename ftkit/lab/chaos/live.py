@@ -2,6 +2,10 @@
 
 The member records in etcd give each member's host and pid. A process is left alone if it is on another host
 or cannot be verified to be that member. This module restarts nothing; that is up to the job's launcher.
+
+`ftkit chaos` draws its durations from the seed: 0.1 to 0.7 times `lease_ttl` for a `blink`, and 1.5 to 3
+times `lease_ttl` for the longer ones. It does not wait for a drained replica to leave. It tries a fault that
+has no effect ten times, and then counts it as skipped.
 """
 
 from __future__ import annotations

@@ -7,6 +7,29 @@ transfer, so the sources do not update the tensors that they serve (invariant I2
 
 A joiner's state counts as incomplete until then (I5). If the quorum fails first, the joiner heals again, and
 this time in one piece.
+
+The heal includes the moments in these cases. This module's logger names most of them at the level DEBUG.
+
+* A replica has `stream_moments=False`.
+* A rank has less than 1 MiB of moments, or the joiner's optimizer has other parameters than the members'.
+* The optimizer is a subclass, has hooks for saving or loading, or is saved by a callback, as in Lightning and
+  `Trainer`.
+* The script keeps its own reference to a moment, or to a state dict that contains one.
+* An iteration has several updates, or the script steps several optimizers separately. A list of optimizers
+  counts as one.
+* A checkpoint or a snapshot is due, `transport` is `"pg"`, or the replicas shard the model differently.
+* The replica does not join a quorum that is training, or more than four replicas join for each member.
+
+Each member puts a signature of its moments into the greeting, or zero to refuse. If all signatures are equal,
+the heal carries placeholders, for which the joiner loads its own tensors. It then fetches the moments into
+those tensors on a background thread, and on a GPU through a CUDA transfer of its own. Of ranks that hold
+copies of the model, the first one fetches and passes the moments on. Before their ballots, the members repeat
+a small vote until no joiner lacks its moments. No single wait is long, so `timeout` still finds a member that
+hangs, and `heal_timeout` limits the whole transfer.
+
+A joiner's read waits for its download, and a source asks its joiners until they have finished. A reference
+that the script has kept would avoid that wait, so a member refuses the transfer if the reference counts show
+one. A joiner's repeated head copies the moments only if it reaches for them (`loop/repeats.py`).
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ answers even if its trainer is busy or suspended.
 A host is silent if it answers neither a new connection nor the open ones. That only ends the quorum, which
 is always safe. The members then test their connections again, and their tickets name the peers that still do
 not answer (invariant I6).
+
+A replica probes eight hosts every 2 s, so a job of more than 17 replicas needs up to 2 s longer for each
+further 16 to find one failed link.
 """
 
 from __future__ import annotations
