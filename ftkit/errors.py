@@ -143,9 +143,6 @@ class Left(SystemExit):
     once. When Lightning repeats the end of the epoch, ftkit restores the values of `self.log`, but not
     torchmetrics or lists of outputs. It logs a hook that fails for that reason, and continues. Hugging Face
     may call `on_epoch_end` twice for the last epoch.
-
-    Under Fabric and Accelerate, a resumed job repeats the code after an epoch's data loop only if the
-    checkpoint was written during a validation.
     """
 
     def __init__(self, why: str) -> None:
