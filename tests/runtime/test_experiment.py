@@ -84,7 +84,7 @@ def test_a_variable_counts_although_its_name_resembles_a_place_s_or_a_secret_s(d
 def test_no_variable_of_a_launcher_a_host_or_a_login_counts(describe):
     names = """RANK LOCAL_RANK GROUP_RANK NODE_RANK LOCAL_WORLD_SIZE MASTER_ADDR MASTER_PORT
         TORCHELASTIC_RESTART_COUNT REPLICA_GROUP_ID NUM_REPLICA_GROUPS SLURM_PROCID POD_NAME HOSTNAME HF_HOME
-        CUDA_VISIBLE_DEVICES https_proxy
+        CUDA_VISIBLE_DEVICES SKYPILOT_NODE_RANK MV2_COMM_WORLD_RANK https_proxy
         WANDB_API_KEY AWS_SECRET_ACCESS_KEY AWS_ACCESS_KEY_ID AWS_SESSION_TOKEN PGPASSWORD"""
     assert [name for name in names.split() if differs_in(describe, name)] == []
 
