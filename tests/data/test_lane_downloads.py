@@ -12,7 +12,7 @@ import pytest
 import webdataset as wds
 
 from ftkit import Lanes
-from ftkit.data.lanes import archives
+from ftkit.data.lanes import archives, reader
 from ftkit.data.lanes.reader import CHECKED, POINT_EVERY
 from ftkit.errors import DataError
 from scripts.lanes import write_files
@@ -105,6 +105,8 @@ class Breaking(Counting):
 
     def __iter__(self):
         for sample in super().__iter__():
+            if self.at == 290:  # A replay reports its progress here, which is not the error's place.
+                time.sleep(reader.SLICE_S)
             if self.at == 301 and self.errors:
                 raise self.errors.pop()
             yield sample
@@ -113,6 +115,7 @@ class Breaking(Counting):
 @pytest.mark.parametrize(("error", "most"), [(ConnectionResetError, len(archives.PAUSES_S)), (ValueError, 1)])
 def test_a_broken_read_is_retried_from_the_last_point(monkeypatch, error, most):
     monkeypatch.setattr(archives, "PAUSES_S", [0.0] * len(archives.PAUSES_S))
+    monkeypatch.setattr(reader, "SLICE_S", 0.03)
 
     def train(num_errors):
         Counting.reads = 0

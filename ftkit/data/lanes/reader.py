@@ -98,7 +98,7 @@ class LaneReader:
             try:
                 for found in self._read(place, cursor, block):
                     if isinstance(found, int):
-                        reached = found
+                        reached = max(reached, found)  # A retry replays samples that were already read.
                     elif found.point:
                         reached, num_failed = cursor.position + (self.batch_size or 1), 0
                         cursor = replace(
