@@ -83,6 +83,7 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
     option = session.config.option
     is_narrowed = option.file_or_dir or option.ignore or session.testsfailed
     quick.mark(items, is_whole_suite=option.markexpr == "quick" and not is_narrowed)
+    results.pytest_collection_modifyitems(session.config, items)
 
 
 def pytest_collection_finish() -> None:

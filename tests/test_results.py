@@ -96,3 +96,15 @@ def test_the_weekly_workflow_runs_each_long_target_and_each_test_in_one_piece(tm
         subprocess.run([sys.executable, "-m", "pytest", *words], cwd=root, env=env, check=True)
     tests = [record["test"] for record in results.read(path)]
     assert len(tests) == len(set(tests)) == 40
+
+
+@pytest.mark.slow
+def test_the_pieces_divide_the_project_s_own_tests():
+    """The project's conftest.py calls the plugin's hooks itself, so it could leave one out."""
+
+    def collected(piece):
+        words = ["-m", "pytest", "--collect-only", "-q", f"--piece={piece}", "tests/core/test_experiment.py"]
+        output = subprocess.check_output([sys.executable, *words], cwd=Path(__file__).parents[1], text=True)
+        return [line for line in output.splitlines() if "::" in line]
+
+    assert sorted(collected("1/2") + collected("2/2")) == sorted(collected("1/1")) != []
