@@ -83,12 +83,15 @@ class Notices:
                 if (deadline := poll()) is not None:
                     self._deadlines.append(deadline)
                     return
-                works, self._timeout_s = True, 2.0
+                works = True
+                self._timeout_s = 2.0
             except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError) as error:
                 if works:
                     why = str(error) if isinstance(error, OSError) else "the answer is malformed"
                     self._say(f"cannot read the preemption notices of {self.provider} ({why}); retrying")
-                works, self._token, self._name = False, "", ""
+                works = False
+                self._token = ""
+                self._name = ""
             self._over.wait(POLL_S)
 
     def _ask(self, path: str, headers: dict[str, str], method: str = "GET") -> str:
@@ -124,7 +127,8 @@ class Notices:
     def _gcp(self) -> float | None:
         """Neither answer has a time, so each notice may have begun right after the last poll."""
         began = time.monotonic()
-        headers, path = {"Metadata-Flavor": "Google"}, "/computeMetadata/v1/instance"
+        headers = {"Metadata-Flavor": "Google"}
+        path = "/computeMetadata/v1/instance"
         if {"TRUE": True, "FALSE": False}[self._ask(f"{path}/preempted", headers)]:
             return self._calm_at + self.usual_s
         self._calm_at = began
@@ -140,7 +144,8 @@ class Notices:
         return deadline if stops and deadline < began + _MAINTENANCE_LEAD_S else None
 
     def _azure(self) -> float | None:
-        headers, path = {"Metadata": "true"}, "/metadata/instance/compute/name"
+        headers = {"Metadata": "true"}
+        path = "/metadata/instance/compute/name"
         self._name = self._name or self._ask(f"{path}?api-version=2021-02-01&format=text", headers)
         events = json.loads(self._ask("/metadata/scheduledevents?api-version=2020-07-01", headers))["Events"]
         # A reboot stays listed for minutes after the machine is back, and must not end each new start.

@@ -744,7 +744,8 @@ class Manager(DeprecatedManagerNames):
         With `planned_batch`, the result also holds the job's seed.
         """
         self._driver.finish_update()
-        step, epoch = self._engine.step, self.version.epoch
+        step = self._engine.step
+        epoch = self.version.epoch
         counters = {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
         return counters | step.passes.planned.seed.state_dict()
 

@@ -200,7 +200,8 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
         loops_of(manager).note_scheduler()
         return item
     if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
-        size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
+        size = getattr(sharder_of(item), "num_replicas", 0)
+        ranks = manager.settings.group_world_size
         if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
             adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size))
         _check_wrapped(
@@ -289,13 +290,14 @@ def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any])
 
 def _check_lengths(schedulers: Iterable[Any], before: int | None, after: int | None) -> None:
     """Warn if a schedule seems to be computed from the loader's length for one replica group."""
-    for scheduler in schedulers if before and after and before != after else ():
-        arguments = dict(vars(scheduler))
-        for function in arguments.get("lr_lambdas", ()):
-            arguments |= getattr(function, "keywords", {})
-        for name in ("T_max", "total_steps", "total_iters", "num_training_steps", "t_initial"):
-            if isinstance(value := arguments.get(name), int) and before and value % before == 0 < value:
-                logger.warning(_OLD_LENGTH, name, value, before, after)
+    if before and after and before != after:
+        for scheduler in schedulers:
+            arguments = dict(vars(scheduler))
+            for function in arguments.get("lr_lambdas", ()):
+                arguments |= getattr(function, "keywords", {})
+            for name in ("T_max", "total_steps", "total_iters", "num_training_steps", "t_initial"):
+                if isinstance(value := arguments.get(name), int) and before and value % before == 0 < value:
+                    logger.warning(_OLD_LENGTH, name, value, before, after)
 
 
 class _Plain(Prepared):
@@ -316,7 +318,9 @@ class _Loader(PreparedLoader):
 
     def __iter__(self) -> Iterator[Any]:
         manager = self._prepared.manager
-        runtime, loops, trains = adapter_interface(manager), loops_of(manager), self._prepared.is_training()
+        runtime = adapter_interface(manager)
+        loops = loops_of(manager)
+        trains = self._prepared.is_training()
         if trains and self._was_read and not loops.script.is_running:
             loops.warn(_OWN_LOOP)
         before = self._num_yielded

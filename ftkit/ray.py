@@ -127,7 +127,9 @@ class _Backend(Backend):  # type: ignore[misc]
         While Ray replaces one worker, it calls all others that are not shut down, and ends the whole run if
         one of them is dead.
         """
-        workers, self._workers = self._workers, None  # Each shutdown calls `on_shutdown` again.
+        # Each shutdown calls `on_shutdown` again.
+        workers = self._workers
+        self._workers = None
         try:
             for group in workers.get_replica_groups():
                 if group is not current and group.is_active():

@@ -26,7 +26,8 @@ class Bar(Closing):
     """A progress bar that writes to a stream. As a context manager, it writes a final newline on exit."""
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream, self._tty = stream, stream.isatty()
+        self._stream = stream
+        self._tty = stream.isatty()
         self._next = time.monotonic() + (0.0 if self._tty else LINE_S)
         self._width = 0
 

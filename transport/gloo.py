@@ -43,8 +43,10 @@ class GlooMessage:
         peer: int,
         tag: int,
     ) -> None:
-        self._work, self._peer = begin(pieces, peer, tag), peer
-        self._is_aborted, self._is_peer_gone = is_aborted, is_peer_gone
+        self._work = begin(pieces, peer, tag)
+        self._peer = peer
+        self._is_aborted = is_aborted
+        self._is_peer_gone = is_peer_gone
 
     def wait(self, timeout: timedelta, /) -> bool:
         """Wait until the message is complete. After an abort, wait until it no longer uses its memory.

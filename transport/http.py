@@ -113,8 +113,12 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
                 "at which they can reach this process"
             )
         self._token: Callable[[], str] = (lambda: token) if isinstance(token, str) else token
-        self._chunk_bytes, self._drain_s, self._linger_s = chunk_bytes, drain_s, linger_s
-        self._streams, self._stall_s, self._client_ssl = streams, stall_s, client_ssl
+        self._chunk_bytes = chunk_bytes
+        self._drain_s = drain_s
+        self._linger_s = linger_s
+        self._streams = streams
+        self._stall_s = stall_s
+        self._client_ssl = client_ssl
         self._min_rate = min_rate
         self._hides_token = hides_token
         self._same_host = same_host
@@ -154,7 +158,8 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         )
         self._listen = partial(SourceServer, service, self._pool)
         self._scheme = "http" if server_ssl is None else "https"
-        self._server, self._host = self._listen(bind=bind, port=port), advertise or bind
+        self._server = self._listen(bind=bind, port=port)
+        self._host = advertise or bind
 
     @property
     def address(self) -> str:
@@ -167,7 +172,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         The transport picks a free port, so read `address` again afterwards.
         """
         self._check_open()
-        before, self._server, self._host = self._server, self._listen(bind=bind, port=0), advertise or bind
+        before = self._server
+        self._server = self._listen(bind=bind, port=0)
+        self._host = advertise or bind
         before.close()
 
     @property
@@ -230,7 +237,8 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         views = encoded.views_in_use if in_use and not encoded.on_cpu else encoded.views
         memory = Memory(views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
         if snapshot:
-            spare, self._spare = self._spare, None
+            spare = self._spare
+            self._spare = None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
         self._board.put(Publication(encoded.manifest, memory, sender=self.sender))
 

@@ -63,7 +63,8 @@ class Batched:
     """
 
     def __init__(self, backend: Any, abort: Callable[[], None]) -> None:
-        self._backend, self._abort = backend, abort
+        self._backend = backend
+        self._abort = abort
         self._lock = threading.Lock()
         self._connected: set[tuple[str, int]] = set()
         self._is_connecting = self._is_aborted = False
@@ -177,7 +178,8 @@ class MessageThread:
     def __init__(self, peers: PeerGroup, device: torch.device) -> None:
         if device == torch.device("cuda"):
             device = torch.device("cuda", torch.cuda.current_device())
-        self._peers, self.device = peers, device
+        self._peers = peers
+        self.device = device
         self.error: str | None = None
         """Why the process group can no longer send or receive, or None while it works."""
         self._changed = threading.Condition()
@@ -199,7 +201,8 @@ class MessageThread:
             if not self._runs:
                 threading.Thread(target=self._run, name="transport-nccl", daemon=True).start()
             self._num_transfers += 1
-            self._receives, self._runs = receives, True
+            self._receives = receives
+            self._runs = True
             self._changed.notify_all()
             return True
 

@@ -81,7 +81,8 @@ def read_process(pid: int, into: Sequence[memoryview], pieces: Sequence[Piece]) 
     """
     if _readv is None:
         raise OSError("this system has no process_vm_readv")
-    local, remote = _vectors([_piece(view) for view in into]), _vectors(pieces)
+    local = _vectors([_piece(view) for view in into])
+    remote = _vectors(pieces)
     n = _readv(pid, local, len(local), remote, len(remote), 0)
     if n < 0:
         code = ctypes.get_errno()

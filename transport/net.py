@@ -347,9 +347,12 @@ class Peer:
 
         The client must authenticate before `until`, which is a `time.monotonic()` value.
         """
-        self.sock, self.until = sock, until
-        self.nonce, self.limit = os.urandom(_NONCE), MAX_GREETING
-        self.inbox, self.outbox = bytearray(), bytearray()
+        self.sock = sock
+        self.until = until
+        self.nonce = os.urandom(_NONCE)
+        self.limit = MAX_GREETING
+        self.inbox = bytearray()
+        self.outbox = bytearray()
         self._server = server
         self.token = b""
         """The token that the client has proved to know."""
@@ -408,7 +411,9 @@ class Server:
         one of `other_tokens` instead of `token`.
         """
         self._tokens = (token, *other_tokens)
-        self._joined, self._heard, self._left = joined, heard, left
+        self._joined = joined
+        self._heard = heard
+        self._left = left
         self._lost_s = lost_s
         self._listener = listen(host, port)
         self.port = int(self._listener.getsockname()[1])
@@ -531,7 +536,8 @@ class Server:
             self._hang_up(peer, str(error), logging.DEBUG if is_probe else logging.INFO)
 
     def _greet(self, peer: Peer, body: bytes) -> None:
-        nonces, hello = peer.nonce + body[:_NONCE], body[_PROVEN:]
+        nonces = peer.nonce + body[:_NONCE]
+        hello = body[_PROVEN:]
         for token in self._tokens:
             if hmac.compare_digest(body[_NONCE:_PROVEN], prove(token, "caller", nonces, hello)):
                 break

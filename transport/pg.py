@@ -139,8 +139,11 @@ class Group(DeprecatedGroupNames):
             raise ValueError("a Group with a `device` uses NCCL and needs an `abort` function; pass `abort`")
         self.launcher = None if device is None else MessageThread(peers, torch.device(device))
         """The thread that sends and receives on an NCCL group, or None for a group that sends host memory."""
-        self.name, self.rank, self.size = name, rank, size
-        self.peers, self.timeout_s = peers, timeout_s
+        self.name = name
+        self.rank = rank
+        self.size = size
+        self.peers = peers
+        self.timeout_s = timeout_s
         self.ended = False
         """Whether the group has been aborted and must not be used any more."""
         self._abort = abort
@@ -170,7 +173,8 @@ class Group(DeprecatedGroupNames):
         if device is not None:
             peers = Batched.of(group, device, abort)
             abort = peers.abort
-        rank, size = group.rank(), group.size()
+        rank = group.rank()
+        size = group.size()
         return cls(peers, name, rank=rank, size=size, abort=abort, timeout_s=timeout_s, device=device)
 
     @property
@@ -188,7 +192,8 @@ class Group(DeprecatedGroupNames):
         If another thread is already aborting the group, wait until it has finished.
         """
         with self._lock:
-            ended, self.ended = self.ended, True
+            ended = self.ended
+            self.ended = True
             if ended:
                 return
             logger.warning("aborting process group %s during a state transfer: %s", self.name, why)
@@ -273,12 +278,14 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         if not isinstance(group, Group | None):
             deprecated("configure(process_group, name)", "pass transport.pg.Group.of(process_group, name)")
             group = Group.of(group, name, abort=abort, timeout_s=self._timeout_s)
-        self._group, self.sender = group, self._send
+        self._group = group
+        self.sender = self._send
 
     def _settings(
         self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
     ) -> FetchSettings:
-        settings, group = super()._settings(deadline_s, progress, reuse), self._group
+        settings = super()._settings(deadline_s, progress, reuse)
+        group = self._group
         if group is None:
             return settings
         return replace(settings, stream=partial(self._take, group), to_device=group.launcher is not None)
@@ -328,7 +335,8 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         if not (0 <= to < group.size and 0 <= tag < MAX_STATES * TAGS):
             return None
         # Read this before calling `has`, because `withdraw` may replace it with a partial copy.
-        memory, launcher = content.memory, group.launcher
+        memory = content.memory
+        launcher = group.launcher
         if not content.has(0, content.manifest.size) or (launcher is None and not memory.on_cpu):
             return None
         lasting = ExitStack()  # held until the state has been sent
@@ -373,7 +381,8 @@ def _send_state(
     spans = messages(content.manifest)
     parts: Iterable[list[torch.Tensor]]
     if group.launcher is None:
-        parts, seal = ([_gather(content.views(memory, *each))] for each in spans), _seal()
+        parts = ([_gather(content.views(memory, *each))] for each in spans)
+        seal = _seal()
     else:
         parts = chain([[_opening()]], (content.tensors(memory, *each) for each in spans))
         seal = _device_seal(tag)
@@ -482,10 +491,11 @@ def _place(views: Sequence[memoryview]) -> torch.Tensor:
 def _spread(received: torch.Tensor, views: Sequence[memoryview]) -> None:
     """Copy a received message that packs several tensors into the memory of those tensors."""
     at = 0
-    for view in views if len(views) > 1 else ():
-        # torch would split this small copy among threads, which start late on a busy host.
-        np.copyto(np.frombuffer(view, np.uint8), received.numpy()[at : at + len(view)])
-        at += len(view)
+    if len(views) > 1:
+        for view in views:
+            # torch would split this small copy among threads, which start late on a busy host.
+            np.copyto(np.frombuffer(view, np.uint8), received.numpy()[at : at + len(view)])
+            at += len(view)
 
 
 def _gather(views: Iterable[memoryview]) -> torch.Tensor:

@@ -42,7 +42,8 @@ class Task:
 
     def run(self) -> None:
         """Run the task on the calling thread; an exception reaches `threading.excepthook` as usual."""
-        work, self._work = self._work, None
+        work = self._work
+        self._work = None
         assert work is not None, "done once"
         try:
             work()
@@ -104,7 +105,8 @@ class ThreadPool(Closing):
         """Stop the idle threads; busy threads exit after their task."""
         with self._lock:
             self._closed = True
-            idle, self._idle = self._idle, []
+            idle = self._idle
+            self._idle = []
         for thread in idle:
             thread.tasks.put(None)
         for thread in idle:

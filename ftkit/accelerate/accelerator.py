@@ -156,7 +156,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         The replicas vote on whether each step has succeeded. The wrapper updates the weights only if it has.
         """
         if not is_prepared(optimizer):
-            optimizer, device_placement = self._prepared.optimizer(optimizer), False
+            optimizer = self._prepared.optimizer(optimizer)
+            device_placement = False
         wrapper = super().prepare_optimizer(optimizer, device_placement)
         state_of(self.manager).declare_wrapper(wrapper)
         return wrapper
@@ -388,14 +389,16 @@ class _Loader(PreparedLoader, LoaderState):
         self, prepared: Prepared, loader: Any, name: str, config: Any, device: torch.device | None
     ) -> None:
         super().__init__(prepared, loader, name, splits=config)
-        self._device, self._non_blocking = device, config.non_blocking
+        self._device = device
+        self._non_blocking = config.non_blocking
         self.move_parts_with(send_to_device)
         self.gradient_state = GradientState()
         self._loops.pace.declare(Rest.STEPPED if self.gradient_state.sync_with_dataloader else Rest.CARRIED)
 
     def __iter__(self) -> Iterator[Any]:
         self.begin()
-        manager, padded_at = self._prepared.manager, self.remainder
+        manager = self._prepared.manager
+        padded_at = self.remainder
         self.trains = self._prepared.is_training()
         try:
             for batch in super().__iter__():

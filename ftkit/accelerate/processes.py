@@ -40,7 +40,8 @@ class Processes:
     """
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
-        self._manager, self._runtime = manager, adapter_interface(manager)
+        self._manager = manager
+        self._runtime = adapter_interface(manager)
         self._planned = passes_of(manager).planned
         self._states = (PartialState(), state)
         self.is_distributed = distributed

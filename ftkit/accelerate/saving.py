@@ -38,7 +38,9 @@ class Checkpoints:
     """
 
     def __init__(self, prepared: Prepared, project: Any) -> None:
-        self._prepared, self._project, self._manager = prepared, project, prepared.manager
+        self._prepared = prepared
+        self._project = project
+        self._manager = prepared.manager
         self._failure = LoadFailure()
         self._loaded: dict[str, Any] = {}
         adapter_interface(self._manager).on_quorum(self.check_loaded)
@@ -72,7 +74,8 @@ class Checkpoints:
         Only the main process writes the models and optimizers. The others write their random states.
         With `shards`, all ranks of this replica call this method, and write into the same folder.
         """
-        project, is_automatic = self._project, self._project.automatic_checkpoint_naming
+        project = self._project
+        is_automatic = self._project.automatic_checkpoint_naming
         if is_automatic:
             project.iteration = max(project.iteration, max(self._automatic(), default=-1) + 1)
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")

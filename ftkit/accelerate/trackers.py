@@ -34,7 +34,9 @@ class Trackers:
     """
 
     def __init__(self, accelerator: Any, processes: Processes, create: Callable[..., None]) -> None:
-        self._accelerator, self._processes, self._create = accelerator, processes, create
+        self._accelerator = accelerator
+        self._processes = processes
+        self._create = create
         self._runtime = adapter_interface(accelerator.manager)
         self.opened: list[Any] = []
         self._wanted: dict[str, Any] = {}
@@ -45,7 +47,8 @@ class Trackers:
 
     def want(self, **arguments: Any) -> None:
         """Remember the arguments of `init_trackers`, and open the trackers if this is the main process."""
-        self._wanted, self._is_open = arguments, False
+        self._wanted = arguments
+        self._is_open = False
         self.current()
 
     def current(self) -> list[Any]:

@@ -41,6 +41,7 @@ def plan_buckets(
         filled[kind] = filled.get(kind, 0) + sizes[i]
         if filled[kind] >= limit.get(kind, min(first_cap, cap)):
             closed.append(opened.pop(kind)[::-1])
-            filled[kind], limit[kind] = 0, cap
+            filled[kind] = 0
+            limit[kind] = cap
     closed += [indices[::-1] for indices in opened.values()]
     return sorted(closed, key=lambda indices: -indices[0])

@@ -173,7 +173,8 @@ def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -
     A normal in-place copy increments the tensor's version counter. A later backward pass that needs the
     buffer would then raise an error.
     """
-    into, sources = [], []
+    into = []
+    sources = []
     for buffer, value in zip(buffers, values, strict=True):
         if buffer.is_contiguous() or 0 not in buffer.stride():
             into.append(buffer.data)
@@ -192,7 +193,8 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 def _stamp(tensor: torch.Tensor) -> tuple[object, ...]:
     version = 0 if tensor.is_inference() else versions([tensor])[0]
-    address, size = tensor.data_ptr(), tensor.nbytes
+    address = tensor.data_ptr()
+    size = tensor.nbytes
     is_readable = address and tensor.is_cpu and tensor.is_contiguous()
     return version, address, size, ctypes.string_at(address, min(size, _SMALL_BYTES)) if is_readable else None
 

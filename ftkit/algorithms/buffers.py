@@ -129,9 +129,11 @@ class Buffers(Feature):
         travel as one extra element in a gradient all-reduce. `has_bucket_flag` says whether that is possible.
         It is not possible with quantized gradients.
         """
-        self._manager, self._runtime = manager, wrapper_interface(manager)
+        self._manager = manager
+        self._runtime = wrapper_interface(manager)
         self._passes = passes_of(manager)
-        self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
+        self.broadcasts = broadcasts
+        self._has_bucket_flag = has_bucket_flag
         self._table = BufferTable((), frozenset())
         self._extra_states = ExtraStates(())
         self._device = torch.device("cpu")
@@ -160,7 +162,8 @@ class Buffers(Feature):
 
     def follow(self, modules: Mapping[str, nn.Module], ignored: Set[str], device: torch.device) -> None:
         """Manage the buffers of `modules`, except the `ignored` ones, and broadcast them on `device`."""
-        self._table, self._device = BufferTable(modules.items(), ignored), device
+        self._table = BufferTable(modules.items(), ignored)
+        self._device = device
         self._extra_states = ExtraStates(modules.values())
         if not self._step and not self._known.age:
             self._known = replace(self._known, is_active=self._table.has_any())
@@ -199,7 +202,8 @@ class Buffers(Feature):
         `accumulates` means that the gradients of this pass are only accumulated, as under `no_sync()`.
         In that case, the next forward pass needs no broadcast.
         """
-        is_due, self.is_due = self.is_due, not accumulates
+        is_due = self.is_due
+        self.is_due = not accumulates
         self.back_up(broadcasts=is_due)
 
     def back_up(self, *, broadcasts: bool = False) -> None:
@@ -222,7 +226,8 @@ class Buffers(Feature):
     @contextmanager
     def unchanged(self) -> Iterator[None]:
         """Undo what the block's forward passes do to the buffers and to the modules' extra state."""
-        backup, extra = self._make_backup(), ExtraStates(self._extra_states.modules)
+        backup = self._make_backup()
+        extra = ExtraStates(self._extra_states.modules)
         extra.save(1)
         try:
             yield
@@ -245,7 +250,9 @@ class Buffers(Feature):
 
         One reason is that a supposedly constant buffer has changed. Another is that a buffer has a new shape.
         """
-        slots, changing, marks = self._table.slots(), self._known.changing, self._known.marks
+        slots = self._table.slots()
+        changing = self._known.changing
+        marks = self._known.marks
         if self._known.has_peer_surprise:
             return True
         if marks is None:  # no forward pass was seen since the model was wrapped or healed
@@ -302,17 +309,22 @@ class Buffers(Feature):
     def on_abort(self) -> None:
         """After a failed step, restore the buffers and the record of which buffers change."""
         if self._is_updating or not self._deferred:  # an aborted collective may still write to the message
-            self._message, self._deferred = None, {}
-        self.is_due, self._is_updating = True, False
+            self._message = None
+            self._deferred = {}
+        self.is_due = True
+        self._is_updating = False
         self._extra_states.restore(self._passes.step)
         if self._step != self._passes.step:
             return
         self._failed_guesses += self._has_guessed
-        self._known, self._has_guessed = self._before, False
-        backup, self._backup = self._backup, None
+        self._known = self._before
+        self._has_guessed = False
+        backup = self._backup
+        self._backup = None
         if backup is not None:
             backup.restore()
-            marks, slots = self._known.marks or {}, self._table.slots()
+            marks = self._known.marks or {}
+            slots = self._table.slots()
             unsaved = (marks.keys() & slots.keys()) - backup.names
             self._warn(_NOT_UNDONE, {name for name in unsaved if not marks[name].matches(slots[name].tensor)})
 
@@ -321,7 +333,8 @@ class Buffers(Feature):
     @contextmanager
     def _showing_received(self) -> Iterator[None]:
         """Adopt into copies of the buffers, so that heals and checkpoints do not disturb the script."""
-        own, deferred = self._unwritten(), self._deferred
+        own = self._unwritten()
+        deferred = self._deferred
         copies = {slot.tensor: slot.tensor.detach().clone() for slot in own.values()}  # Some may be tied.
         if self._message is not None:
             self._message.merge({name: copies[slot.tensor] for name, slot in own.items()})
@@ -354,7 +367,8 @@ class Buffers(Feature):
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Load a peer's record of which buffers change, after receiving that peer's buffers."""
-        known, self._deferred = replace(self._known, marks=None), {}
+        known = replace(self._known, marks=None)
+        self._deferred = {}
         if state is not None and self.broadcasts:
             changing = {name: _Layout(*layout) for name, layout in state["changing"].items()}
             known = _Knowledge(
@@ -373,8 +387,11 @@ class Buffers(Feature):
 
     def _enter_step(self) -> None:
         if self._step != self._passes.step:
-            self._step, self._before, self._backup = self._passes.step, self._known, None
-            self._flags, self._has_guessed = [], False
+            self._step = self._passes.step
+            self._before = self._known
+            self._backup = None
+            self._flags = []
+            self._has_guessed = False
 
     def _communicates(self) -> bool:
         return self.broadcasts and self._runtime.has_peers and not self._runtime.shardings_differ()
@@ -394,7 +411,8 @@ class Buffers(Feature):
         Running statistics are ignored, because a training forward pass does not read them.
         """
         known = self._known
-        marks, is_early = known.marks or {}, known.age < FIRST_STEPS
+        marks = known.marks or {}
+        is_early = known.age < FIRST_STEPS
 
         def is_new(mark: Mark, tensor: torch.Tensor) -> bool:
             if is_early:
@@ -418,9 +436,11 @@ class Buffers(Feature):
         return dict(zip(slots, marks, strict=True))
 
     def _make_backup(self) -> Backup:
-        slots, known = self._table.slots(), self._known
+        slots = self._table.slots()
+        known = self._known
         kept = {name: slots[name] for name in known.changing if name in slots}
-        room, unknown = _BACKUP_BYTES, set()
+        room = _BACKUP_BYTES
+        unknown = set()
         for name, slot in slots.items():
             may_change = known.age < FIRST_STEPS or (slot.is_small and not slot.is_statistic)
             if may_change and name not in kept and slot.tensor.nbytes <= room:
@@ -434,7 +454,8 @@ class Buffers(Feature):
         Normally, a buffer that has changed once keeps being broadcast. With `forgets`, a buffer is dropped
         from the broadcast if it has not changed since the last comparison.
         """
-        slots, known = self._table.slots(), self._known
+        slots = self._table.slots()
+        known = self._known
         marks = self._marks(slots)
         before = marks if known.marks is None else known.marks
         keeps = not forgets or known.marks is None
@@ -454,7 +475,8 @@ class Buffers(Feature):
             new = (changed & before.keys()) - known.changing.keys()
             self._warn(_UNNOTICED, {name for name in new if before[name].matches(slots[name].tensor)})
         changing = {name: _layout(slots[name]) for name in names}
-        self._known, self._flags = _Knowledge(True, known.age, changing, marks), []
+        self._known = _Knowledge(True, known.age, changing, marks)
+        self._flags = []
         if changing and self._communicates():
             self._send(defers=defers)
 
@@ -477,10 +499,13 @@ class Buffers(Feature):
 
     def _send(self, *, defers: bool) -> None:
         """Send the first replica's changing buffers to the others. With `defers`, they wait for `adopt`."""
-        slots, changing, self._deferred = self._table.slots(), self._known.changing, {}
+        slots = self._table.slots()
+        changing = self._known.changing
+        self._deferred = {}
         if self._message is None or self._message.layouts is not changing:
             self._message = _Message(changing, self._device)
-        message, tensors = self._message, [slots[name].tensor for name in changing]
+        message = self._message
+        tensors = [slots[name].tensor for name in changing]
         is_first = self._runtime.place()[0] == 0
         if is_first:
             with torch.no_grad():
@@ -494,7 +519,8 @@ class Buffers(Feature):
             return
         with torch.no_grad():
             copy_all(message.own.views, tensors)
-        self._deferred, self._is_updating = dict(zip(changing, map(quick_mark, tensors), strict=True)), True
+        self._deferred = dict(zip(changing, map(quick_mark, tensors), strict=True))
+        self._is_updating = True
         for module in {slots[name].module for name in changing if not changing[name].is_statistic}:
             self._adopt_before_saving(module)
 

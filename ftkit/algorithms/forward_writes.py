@@ -72,7 +72,8 @@ class ForwardWrites:
 
     def follow(self, names: Mapping[torch.Tensor, str], modules: Iterable[nn.Module]) -> None:
         """Watch the parameters in `names` for writes. `modules` are all modules of the model."""
-        self._names, self._versions = names, None
+        self._names = names
+        self._versions = None
         self._watched = [parameter for parameter in names if not parameter.is_inference()]
         replaced = self._written - names.keys()
         self._written -= replaced
@@ -83,7 +84,8 @@ class ForwardWrites:
 
     def before_forward(self) -> None:
         """Record the parameters' version counters and checksums, to detect writes by the forward pass."""
-        step, summed = self._passes.step, self._divergence.suspects
+        step = self._passes.step
+        summed = self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
             self.is_thorough = self._num_steps <= _FIRST_STEPS or self._runtime.compares_states()
@@ -104,21 +106,24 @@ class ForwardWrites:
         Each call needs its own earlier call of `before_forward` in the same step. Without one, this method
         does nothing and returns False.
         """
-        before, self._versions = self._versions, None
+        before = self._versions
+        self._versions = None
         if before is None or self._step != self._passes.step:
             return False
         after = versions(self._watched)
         if after != before:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._summed:
-            summed, self._summed = self._summed, []
+            summed = self._summed
+            self._summed = []
             now = sums_of(Stacks(summed))
             self.add(p for p in summed if now[id(p)] != self._checksums[id(p)])
         return True
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass is known to modify."""
-        backups, self._backups = self._backups, {}
+        backups = self._backups
+        self._backups = {}
         for parameter, backup in backups.items():
             if self._step == self._passes.step and parameter.shape == backup.shape:
                 parameter.data.copy_(backup)

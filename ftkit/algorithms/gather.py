@@ -84,7 +84,8 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         grads.div_(runtime.fraction())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
-        lengths, place = [number >> _KIND_BITS for number in told], runtime.place()[0]
+        lengths = [number >> _KIND_BITS for number in told]
+        place = runtime.place()[0]
         rows, start = _collect(found.rows, lengths, place)
         runtime.check_shared(x)
         passes_of(manager).note_gathered(len(rows), start)
@@ -111,7 +112,8 @@ def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:
 
 def _gather_in_group(x: torch.Tensor, mesh: DeviceMesh) -> Gathered:
     """Gather from the other ranks of a mesh within this replica group."""
-    group, place = mesh.get_group(), mesh.get_local_rank()
+    group = mesh.get_group()
+    place = mesh.get_local_rank()
 
     def add(tensor: torch.Tensor) -> None:
         dist.all_reduce(tensor, group=group)
@@ -126,7 +128,8 @@ def _gather_in_group(x: torch.Tensor, mesh: DeviceMesh) -> Gathered:
 
 def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch.Tensor, int]:
     """Return a zero-padded copy of `x` with room for the rows of all ranks, and the row where `x` starts."""
-    rows, start = x.new_zeros(sum(lengths), *x.shape[1:]), sum(lengths[:place])
+    rows = x.new_zeros(sum(lengths), *x.shape[1:])
+    start = sum(lengths[:place])
     rows[start : start + len(x)] = x.detach()
     return rows, start
 

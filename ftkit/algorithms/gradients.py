@@ -205,7 +205,8 @@ class Bucket:
                 parameter.grad = grad.resolve_conj().resolve_neg()
 
     def _allocate(self) -> torch.Tensor:
-        lent, self._lent = self._lent, None
+        lent = self._lent
+        self._lent = None
         size = self._size + self.has_flag
         if lent is not None and is_unused(lent):
             empty = torch.empty(0, dtype=self._dtype, device=self._device)
@@ -237,7 +238,8 @@ class Bucket:
         self._copy(1)
 
     def _copy(self, divisor: int) -> None:
-        into, own = [], []
+        into = []
+        own = []
         with _not_recorded():
             for parameter, view in zip(self.parameters, self.views, strict=True):
                 if (grad := parameter.grad) is None:
@@ -266,7 +268,9 @@ class Bucket:
 
         Pass `copies=True` if other code, such as torch's DDP, owns the memory of the gradients.
         """
-        into, averages, copies = [], [], copies or self._keeps_memory
+        into = []
+        averages = []
+        copies = copies or self._keeps_memory
         grads: list[Any] = [p.grad for p in self.parameters if p.requires_grad] if copies else []
         with _not_recorded():
             if len(grads) == len(self.views) and {*map(type, grads)} == {torch.Tensor}:
@@ -368,15 +372,18 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     If the step fails, the gradients stay unchanged and the step is not committed.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
-    runtime, trained = wrapper_interface(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
-    buckets, own = make_buckets(trained), [p.grad for p in trained]
+    runtime = wrapper_interface(manager)
+    trained = list(dict.fromkeys(p for p in given if p.requires_grad))
+    buckets = make_buckets(trained)
+    own = [p.grad for p in trained]
     if buckets:
         buckets[-1].carry_flag(True)
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
         runtime.need_step()
     averages = []
     for bucket in buckets:
-        flat, last = bucket.fill(), bucket is buckets[-1]
+        flat = bucket.fill()
+        last = bucket is buckets[-1]
         runtime.measure(bucket.gradients, last=last)
         averages.append(runtime.reduce_bucket(flat, bucket.refill, last))
     is_flagged = hand_out(manager, buckets, averages)

@@ -63,13 +63,15 @@ class Inventory:
             refuse_fsdp1(root)
             _refuse_lazy(root)
             reshard(root)  # after an evaluation, `parameters()` returns the gathered weights
-            groups, prefix = shard_groups(root), f"{index}." if len(roots) > 1 else ""
+            groups = shard_groups(root)
+            prefix = f"{index}." if len(roots) > 1 else ""
             self.num_shards = max([self.num_shards, *(group.ranks for group in groups)])
             self.registered += root.parameters()
             self.modules |= {(prefix + name).removesuffix("."): m for name, m in root.named_modules()}
             self.ignored |= {prefix + name for name in ignored_names(root)}
             for name, parameter in in_order(root, groups):
-                self.names[parameter], self.groups[parameter] = prefix + name, groups
+                self.names[parameter] = prefix + name
+                self.groups[parameter] = groups
         self.averaged = {p: name for p, name in self.names.items() if name not in self.ignored}
         """The parameters whose gradients are averaged, which are all except the `ignored` ones."""
         sparse = {parameter for root in roots for parameter in sparse_parameters(root)}
@@ -162,15 +164,16 @@ class Inventory:
         The check applies only to sharded models, models on the meta device, and lists of several pipeline
         stages.
         """
-        for root in self._roots if self.is_sharded or self.is_on_meta or len(self._roots) > 1 else ():
-            reshard(root)
-            new = [name for name, p in root.named_parameters() if p.requires_grad and p not in self.names]
-            if new:
-                raise ConfigError(
-                    f"parameter {new[0]} was replaced after ftkit.replicate(), for example by to_empty(); "
-                    "load the weights before you create ftkit's optimizer, or shard with torch's "
-                    "fully_shard and call ftkit.replicate() after the load"
-                )
+        if self.is_sharded or self.is_on_meta or len(self._roots) > 1:
+            for root in self._roots:
+                reshard(root)
+                new = [name for name, p in root.named_parameters() if p.requires_grad and p not in self.names]
+                if new:
+                    raise ConfigError(
+                        f"parameter {new[0]} was replaced after ftkit.replicate(), for example by "
+                        "to_empty(); load the weights before you create ftkit's optimizer, or shard with "
+                        "torch's fully_shard and call ftkit.replicate() after the load"
+                    )
 
 
 def _refuse_lazy(module: nn.Module) -> None:

@@ -219,7 +219,8 @@ class Optimizer(torch.optim.Optimizer):
                 "that is the same on all replicas"
             )
 
-        load, save = functools.partial(load_object, scheduler), functools.partial(save_object, scheduler)
+        load = functools.partial(load_object, scheduler)
+        save = functools.partial(save_object, scheduler)
         name = f"{self._name}.scheduler{len(self.schedulers)}"
         self._manager.register_state_dict_fn(name, load, save)
         self.schedulers.append(scheduler)
@@ -482,7 +483,8 @@ class Optimizer(torch.optim.Optimizer):
             for parameter, number in unused.items():
                 self._passes.note_unused(parameter, f"{self._name}.{number}")
             self._passes.reset_averaged(by_script)
-        self._averaged_in, self._averages = self._passes.step, {}
+        self._averaged_in = self._passes.step
+        self._averages = {}
         self.mark_averaged()
 
     def _is_averaged_in(self, step: int) -> bool:
@@ -499,12 +501,14 @@ class Optimizer(torch.optim.Optimizer):
 
     def _update(self, *args: Any, **kwargs: Any) -> Any:
         """Step the wrapped optimizer and the schedulers, unless a GradScaler has found an overflow."""
-        found_inf, grad_scale = self.__dict__.get("found_inf"), self.__dict__.get("grad_scale")
+        found_inf = self.__dict__.get("found_inf")
+        grad_scale = self.__dict__.get("grad_scale")
         inner: Any = self.optimizer
         if found_inf is None:
             result = inner.step(*args, **kwargs)
         elif unscales_gradients(inner):
-            inner.found_inf, inner.grad_scale = found_inf, grad_scale
+            inner.found_inf = found_inf
+            inner.grad_scale = grad_scale
             try:
                 result = inner.step(*args, **kwargs)
             finally:

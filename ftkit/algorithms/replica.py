@@ -99,7 +99,8 @@ class Replica:
         through the module given to `watch` does so, as in DDP. `end` later averages the gradients of any
         other backward pass.
         """
-        self._manager, self._modules = manager, modules
+        self._manager = manager
+        self._modules = modules
         self._runtime = wrapper_interface(manager)
         self._passes = passes_of(manager)
         self._divergence = state_of(manager).divergence
@@ -118,11 +119,15 @@ class Replica:
         self._names: dict[torch.Tensor, str] = {}
         """The names of the parameters whose gradients are averaged."""
         self._in_schedule = False
-        self._reduce_dtype, self._bucket_bytes, self._codec = reduce_dtype, bucket_bytes, codec
-        self._finds_unused, self._by_wrapper = options.finds_unused, by_wrapper
+        self._reduce_dtype = reduce_dtype
+        self._bucket_bytes = bucket_bytes
+        self._codec = codec
+        self._finds_unused = options.finds_unused
+        self._by_wrapper = by_wrapper
         broadcasts = options.syncs_buffers and not (self._model.is_sharded or is_pipeline)
         self.buffers = Buffers(manager, broadcasts=broadcasts, has_bucket_flag=codec is None)
-        self._writes, self._batch_norms = ForwardWrites(manager), SyncBatchNorms(manager)
+        self._writes = ForwardWrites(manager)
+        self._batch_norms = SyncBatchNorms(manager)
         how = codec.name if codec is not None else reduce_dtype or "they are"
         unused = ", and which are used" if self._finds_unused else ""
         buffers = "" if options.syncs_buffers else ", without buffers"
@@ -143,7 +148,8 @@ class Replica:
         self._hides_gradients = False
         """Whether a pass has ever produced gradients that its graph did not show."""
         self.last_backward: int | None = None
-        self.syncs_gradients, self._has_told = True, False
+        self.syncs_gradients = True
+        self._has_told = False
         self._owes_in = 0
         """The training step whose gradients still need to be averaged, or 0 if there is no such step.
 
@@ -196,7 +202,8 @@ class Replica:
         follows, `Optimizer.step` averages them. A script that uses `DataLoader(accumulate=...)` does not need
         `no_sync`.
         """
-        before, self.syncs_gradients = self.syncs_gradients, False
+        before = self.syncs_gradients
+        self.syncs_gradients = False
         try:
             yield
         finally:
@@ -231,7 +238,8 @@ class Replica:
         """
         self._runtime.start_step()
         self._before_forward(accumulates=not self.syncs_gradients)
-        before, self._redirected_in = self._redirected_in, self._passes.step
+        before = self._redirected_in
+        self._redirected_in = self._passes.step
         try:
             yield
         finally:
@@ -283,7 +291,8 @@ class Replica:
         self._is_removed = True
         for hook in (*self._hooks, *self._gradient_hooks):
             hook.remove()
-        self._hooks, self._gradient_hooks = [], []
+        self._hooks = []
+        self._gradient_hooks = []
         self._batch_norms.remove()
         self._runtime.remove_feature(self.buffers)
         self._runtime.remove_feature(self._planned)
@@ -356,7 +365,8 @@ class Replica:
         changes.
         """
         model = self._model
-        self.parameters, self._trained = model.names.keys(), []
+        self.parameters = model.names.keys()
+        self._trained = []
         for hook in self._gradient_hooks:
             hook.remove()
         self._gradient_hooks = hook_gradients(model.averaged, self._arrived)
@@ -460,11 +470,13 @@ class Replica:
         return {"buffers": self.buffers.state_dict(), "written": self._writes.state_dict()}
 
     def _healed(self) -> None:
-        initial, self._initial = self._initial, []
+        initial = self._initial
+        self._initial = []
         if self._is_removed:
             return
-        for tensor, copy in () if self._runtime.current_step() else initial:
-            tensor.data.copy_(copy)
+        if not self._runtime.current_step():
+            for tensor, copy in initial:
+                tensor.data.copy_(copy)
         if not self._model.is_intact():
             self.refresh()
         self._adopt_peer_state()
@@ -534,7 +546,8 @@ class Replica:
             and self._passes.is_of_another(number, parameter, self)
         ):
             return
-        self._owes_in, self._held_back = self._passes.step, False
+        self._owes_in = self._passes.step
+        self._held_back = False
         if self._passes.unused:
             self._passes.note_used(parameter)
         if not self.syncs_gradients or self._passes.more_follow or self._in_schedule or number == OUTSIDE:
@@ -649,7 +662,8 @@ class Replica:
 
     def _finish(self) -> None:
         """End a backward pass: send the remaining buckets, wait for the other groups, apply the averages."""
-        running, self._pass = self._pass, None
+        running = self._pass
+        self._pass = None
         assert running is not None, "a pass has begun"
         self._send_rest(running)
         usage = self._count_users(running) if self._finds_unused and self._names else None
@@ -690,14 +704,16 @@ class Replica:
 
     def _forget(self) -> None:
         """Forget the backward pass in progress, because the step was abandoned."""
-        self._pass, self._held_back = None, False
+        self._pass = None
+        self._held_back = False
 
     def end(self) -> None:
         """After the step's last backward pass, average any gradients that have not been averaged yet.
 
         Other replica groups may be waiting for these gradients.
         """
-        running, held_back = self._pass, self._held_back
+        running = self._pass
+        held_back = self._held_back
         self._forget()
         if running is not None and running.averages:
             self._runtime.break_off_backward()  # the pass raised, so its gradients are incomplete

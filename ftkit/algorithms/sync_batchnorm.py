@@ -28,7 +28,8 @@ class SyncBatchNorms:
     """
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._runtime = manager, wrapper_interface(manager)
+        self._manager = manager
+        self._runtime = wrapper_interface(manager)
         self._passes = passes_of(manager)
         self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
@@ -128,7 +129,8 @@ class _Forward:
     def __init__(
         self, layer: nn.SyncBatchNorm, normalize: Callable[[nn.SyncBatchNorm, torch.Tensor], torch.Tensor]
     ) -> None:
-        self._layer, self.normalize = layer, normalize
+        self._layer = layer
+        self.normalize = normalize
         self._train = outside_compiler(normalize)
 
     def __call__(self, input: torch.Tensor) -> torch.Tensor:
@@ -182,10 +184,13 @@ def _moments(x: torch.Tensor) -> torch.Tensor:
     values per channel. The input is centered before it is squared. Otherwise float32 would lose a small
     variance next to a large mean.
     """
-    dims, count = [0, *range(2, x.dim())], x.numel() // x.shape[1]
+    dims = [0, *range(2, x.dim())]
+    count = x.numel() // x.shape[1]
     center = x.detach().sum(dims, keepdim=True) / max(count, 1)
-    centered, shift = x - center, center.flatten().double()
-    first, second = centered.sum(dims).double(), centered.square().sum(dims).double()
+    centered = x - center
+    shift = center.flatten().double()
+    first = centered.sum(dims).double()
+    second = centered.square().sum(dims).double()
     squares = second + 2 * shift * first + count * shift.square()
     return torch.cat([first + count * shift, squares, shift.new_full((1,), count)])
 

@@ -71,7 +71,9 @@ class Usage:
         Reading the counts makes the CPU wait for a GPU. As in torch's DDP, a replica that has all gradients
         avoids that, unless it `expects_stale` buckets of its peers.
         """
-        self._manager, self._trained, self._is_stale = manager, trained, is_stale
+        self._manager = manager
+        self._trained = trained
+        self._is_stale = is_stale
         self._has_gradient = [parameter.grad is not None for parameter in trained]
         reads = is_stale or expects_stale or not (trained[0].is_cuda and all(self._has_gradient))
         counts = to_device([*self._has_gradient, is_stale, not reads], torch.int32, trained[0].device)

@@ -15,7 +15,9 @@ import numpy as np
 from ftkit.checkpoint.manifest import ChunkIndex, Finiteness
 from transport.state.tree import children, join_path
 
-FINITE, INFINITE, NAN = 0, 1, 2
+FINITE = 0
+INFINITE = 1
+NAN = 2
 """The worst kind of value in a tensor."""
 
 _FLOAT32: Final = (4, 0x7F80 << 16)

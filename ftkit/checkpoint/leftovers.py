@@ -29,7 +29,8 @@ def locked(root: Path, mode: int = fcntl.LOCK_SH) -> Iterator[None]:
 
 def describe_leftovers(own: Path) -> str:
     """Name the unused folders beside `own` and in the siblings of its directory, or return ""."""
-    directory, found = own.parent.resolve(), []
+    directory = own.parent.resolve()
+    found = []
     is_top = os.path.ismount(directory) or len(directory.parents) < 2  # Its siblings are unrelated.
     with suppress(OSError):
         for root in sorted(directory.glob(_ROOT) if is_top else directory.parent.glob(f"*/{_ROOT}")):

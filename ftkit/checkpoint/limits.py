@@ -61,7 +61,9 @@ def request(what: str, operation: Callable[[], _T], *, factor: float = 1.0) -> _
         start_daemon("ftkit-storage", run)
     except RuntimeError:  # Python may refuse new threads while it exits.
         return operation()
-    began, waited_s, limit_s = time.monotonic(), 0.0, factor * limit_s
+    began = time.monotonic()
+    waited_s = 0.0
+    limit_s = factor * limit_s
     while not wait([answer], min(max(REPORT_S, waited_s), limit_s - waited_s)).done:
         if (waited_s := time.monotonic() - began) >= limit_s:
             raise StorageError(

@@ -61,7 +61,8 @@ class Lineage(msgspec.Struct, frozen=True):
         """
         if checkpoint.manifest is None:
             return self.owns_folder(checkpoint.name)
-        other, position = Lineage.of(checkpoint), (checkpoint.number, checkpoint.step)
+        other = Lineage.of(checkpoint)
+        position = (checkpoint.number, checkpoint.step)
         return (
             other.run == self.run
             or any(other.run == run and position <= (number, step) for run, number, step in self.resumes)

@@ -39,7 +39,8 @@ def read_owner(storage: Storage) -> dict[str, Any] | None:
 
 def write_owner(storage: Storage, owner: Mapping[str, Any]) -> None:
     """Store a description of the job, so that readers on all machines see it at once."""
-    raw, copies = msgspec.json.encode(owner), _copies(storage)
+    raw = msgspec.json.encode(owner)
+    copies = _copies(storage)
     try:
         storage.write(OWNER, [raw], durable=False)
         if not (copies or storage.is_fuse):

@@ -37,7 +37,8 @@ class HostParts:
 
     def __init__(self, snapshot_dir: str, location: str, replica_id: str) -> None:
         """Name the folder. `location` is that of the job's `checkpoint_dir`."""
-        self._snapshot_dir, self._replica_id = snapshot_dir, replica_id
+        self._snapshot_dir = snapshot_dir
+        self._replica_id = replica_id
         self.root = self._root_for(location)
         self._asked_at = 0.0
         self._has_answered = threading.Event()
@@ -49,7 +50,8 @@ class HostParts:
 
     def follow(self, location: str) -> bool:
         """Name the folder again, and return whether it has changed. A mount may have resolved links late."""
-        before, self.root = self.root, self._root_for(location)
+        before = self.root
+        self.root = self._root_for(location)
         return self.root != before
 
     def path(self, version: Version, part: int) -> Path:

@@ -58,7 +58,8 @@ class Reader:
     """Loads tensors from one checkpoint. Its methods raise `CheckpointDamaged` if the data is damaged."""
 
     def __init__(self, storage: Storage, manifest: CheckpointManifest) -> None:
-        self._storage, self.manifest = storage, manifest
+        self._storage = storage
+        self.manifest = manifest
         self._checked: set[str] = set()
 
     @cached_property
@@ -132,7 +133,8 @@ class Reader:
 
     def of_rank(self, name: str) -> CheckpointManifest:
         """Return the manifest with the state of a rank that differs from the first one; see `OF_RANK`."""
-        first, prefix = self.manifest.ranks[0], f"{name}/"
+        first = self.manifest.ranks[0]
+        prefix = f"{name}/"
         own = [
             replace(c, tensor=c.tensor[len(prefix) :]) for c in first.chunks if c.tensor.startswith(prefix)
         ]

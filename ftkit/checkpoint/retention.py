@@ -32,7 +32,8 @@ def expendable(
     newest = next((one.step for one in owned if not one.problem), None)
     if newest is None:
         return {}
-    surplus, milestones = _surplus(owned, keep) if keep else [], _milestones(owned, keep_every)
+    surplus = _surplus(owned, keep) if keep else []
+    milestones = _milestones(owned, keep_every)
     milestones |= _way_back(owned) if keeps_older else set()
     old = [one.name for one in reversed(surplus) if one.step <= newest and one.name not in milestones]
     abandoned = [
@@ -72,7 +73,8 @@ def _milestones(checkpoints: list[Checkpoint], keep_every: int) -> set[str]:
     The value that a checkpoint has recorded applies too, so a restart without the setting deletes no
     milestone.
     """
-    names, before = set(), 0
+    names = set()
+    before = 0
     for one in sorted((one for one in checkpoints if one.is_good), key=lambda one: one.step):
         for every in (keep_every, one.info.get(KEEP_EVERY)):
             if isinstance(every, int) and every > 0 and one.step // every > before // every:

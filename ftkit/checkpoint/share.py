@@ -109,7 +109,10 @@ class Share:
                 "a checkpoint writer needs 0 <= writer < writers and 0 <= rank < ranks; "
                 f"got writer={writer}, writers={writers}, rank={rank}, ranks={ranks}"
             )
-        self.writer, self.writers, self.rank, self.ranks = writer, writers, rank, ranks
+        self.writer = writer
+        self.writers = writers
+        self.rank = rank
+        self.ranks = ranks
         self.tree, leaves = flatten(state)
         self.tensors = entries_of(leaves)
         stored = sorted((e for i, e in enumerate(self.tensors) if e.block == i), key=lambda e: e.name)
@@ -187,7 +190,8 @@ class Share:
             wait_for_device(device)
 
     def _copy(self, part: SavedPiece, source: torch.Tensor) -> None:
-        start, whole = part.start, whole_box(part.entry)
+        start = part.start
+        whole = whole_box(part.entry)
         if source.is_cuda:
             with suppress(RuntimeError):  # If no more memory can be pinned, the slower copy below is used.
                 part.pinned = [_to_pinned(source[box.within(whole)]) for box in part.chunks]
@@ -234,7 +238,9 @@ class Share:
         exception's traceback still holds a reference to the buffer.
         """
         with self._lock:
-            memory, self._memory, self._buffer = self._memory, None, None
+            memory = self._memory
+            self._memory = None
+            self._buffer = None
             for part in self.parts:
                 part.pinned = ()
         if memory is not None:
@@ -326,13 +332,15 @@ def entries_of(leaves: list[Leaf]) -> list[TensorEntry]:
     entries = []
     for index, leaf in enumerate(leaves):
         tensor = leaf.tensor
-        shape, stride = tuple(tensor.shape), tensor.stride()
+        shape = tuple(tensor.shape)
+        stride = tensor.stride()
         # A tensor that is allocated at a resume gets its memory format back, such as channels_last.
         is_permuted = (
             not tensor.is_contiguous() and is_gapless(shape, stride) and not overlaps_itself(shape, stride)
         )
         block = first.setdefault((*identity(tensor), leaf.dist), index)
-        dtype, device = NAMES[tensor.dtype], device_type(tensor.device)
+        dtype = NAMES[tensor.dtype]
+        device = device_type(tensor.device)
         entries.append(
             TensorEntry(leaf.path, dtype, shape, stride if is_permuted else None, block, 0, device, leaf.dist)
         )

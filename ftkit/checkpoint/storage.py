@@ -362,7 +362,8 @@ def _aligned(parts: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
         rest = memoryview(part)
         while piece := rest[: PART_BYTES - position % PART_BYTES]:
             yield piece
-            position, rest = position + len(piece), rest[len(piece) :]
+            position = position + len(piece)
+            rest = rest[len(piece) :]
 
 
 def mount_type(path: str) -> str:

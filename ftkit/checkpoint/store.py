@@ -62,7 +62,8 @@ logger = ResultLogger(__name__)
 
 _T = TypeVar("_T")
 
-VERIFY_BYTES, VERIFY_S = 256 << 20, 5.0
+VERIFY_BYTES = 256 << 20
+VERIFY_S = 5.0
 """How much of the data that it reuses a process reads back per checkpoint, and for how many seconds at most.
 
 Reading all of a large frozen model each time would be costly in a bucket, and too slow after SIGTERM.
@@ -146,7 +147,8 @@ class CheckpointStore:
         parent, slash, name = url.rstrip("/").rpartition("/")
         is_folder = FOLDER.fullmatch(name) is not None
         store = CheckpointStore((parent + slash or ".") if is_folder else url)
-        store._only, store._is_read_only = name if is_folder else None, True
+        store._only = name if is_folder else None
+        store._is_read_only = True
         return store
 
     def checkpoints(self, *, brief: bool = False) -> list[Checkpoint]:
@@ -198,7 +200,8 @@ class CheckpointStore:
         It reuses the remaining shards unread, and the next call continues with them.
         """
         step_of(name)
-        budget, has_skipped = math.inf if verify_all else 1.0, False
+        budget = math.inf if verify_all else 1.0
+        has_skipped = False
 
         def is_intact(path: str, chunks: list[tuple[Chunk, str]]) -> bool:
             nonlocal budget, has_skipped
@@ -206,7 +209,8 @@ class CheckpointStore:
             if budget <= 0 or (path in self._verified and not verify_all):
                 has_skipped |= path not in self._verified
                 return True
-            began, result = time.monotonic(), self._is_intact(base, path, chunks)
+            began = time.monotonic()
+            result = self._is_intact(base, path, chunks)
             budget -= max(base.shards[path].size / VERIFY_BYTES, (time.monotonic() - began) / VERIFY_S)
             return result
 
@@ -229,9 +233,10 @@ class CheckpointStore:
         except (CheckpointDamaged, StorageError) as error:
             logger.warning("data in %s cannot be reused, so it is written again: %s", self.url, error)
             with suppress(StorageError):
-                for one in self.checkpoints() if isinstance(error, CheckpointDamaged) else ():
-                    if one.manifest is not None and path in one.manifest.shards:
-                        self._mark_damaged(one, str(error))
+                if isinstance(error, CheckpointDamaged):
+                    for one in self.checkpoints():
+                        if one.manifest is not None and path in one.manifest.shards:
+                            self._mark_damaged(one, str(error))
             return False
         self._verified.add(path)
         return True
@@ -244,7 +249,8 @@ class CheckpointStore:
 
         The receipts are read from files, which `commit` deletes.
         """
-        known, found = self._receipts, {}
+        known = self._receipts
+        found = {}
         for file in filter(INDEX.fullmatch, sorted(self._storage.list(name))):
             path = f"{name}/{file}"
             with suppress(FileNotFoundError, CheckpointDamaged):  # Its writer has not finished.
@@ -496,7 +502,8 @@ class CheckpointStore:
         Raises:
             CheckpointError: the checkpoint is damaged, or `target` already has its files.
         """
-        manifest, catalog = self.reader(checkpoint).manifest, Catalog(target._storage)
+        manifest = self.reader(checkpoint).manifest
+        catalog = Catalog(target._storage)
         if catalog.find(checkpoint.name) or any(
             path.startswith(f"{checkpoint.name}/")
             for one in catalog.checkpoints

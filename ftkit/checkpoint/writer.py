@@ -59,7 +59,9 @@ def write_share(
         staged.append(_Staged(entry, box, data, checksum(data)))
         if not entry.name.startswith(share.private) and (worst := worst_value(data, entry.dtype)):
             non_finite[entry.name] = max(worst, non_finite.get(entry.name, FINITE))
-    chunks, shards, new = [], {}, []
+    chunks = []
+    shards = {}
+    new = []
     for item, old in zip(staged, _find_unchanged(staged, base, is_intact), strict=True):
         if old is None or base is None:
             new.append(item)
@@ -110,7 +112,8 @@ def _find_unchanged(
             used[old.shard].append((old, item.entry.dtype))
     worthwhile = set()
     for path, chunks in used.items():
-        shard, nbytes = base.shards[path], sum(chunk.box.size * ITEMSIZES[dtype] for chunk, dtype in chunks)
+        shard = base.shards[path]
+        nbytes = sum(chunk.box.size * ITEMSIZES[dtype] for chunk, dtype in chunks)
         if nbytes >= MIN_REUSE * (shard.size - shard.header_size) and is_intact(path, chunks):
             worthwhile.add(path)
     return [old if old is not None and old.shard in worthwhile else None for old in found]
@@ -126,7 +129,8 @@ def _pack(staged: list[_Staged]) -> Iterator[list[_Staged]]:
     for item in staged:
         if size >= MAX_SHARD_BYTES or (size >= SHARD_BYTES and item.entry is not items[-1].entry):
             yield items
-            items, size = [], 0
+            items = []
+            size = 0
         items.append(item)
         size += len(item.data)
     if items:
@@ -141,7 +145,8 @@ def _write_shard(storage: Storage, path: str, items: list[_Staged]) -> tuple[Sha
         for box in merge(item.box for item in group)
     )
     storage.write(path, [header, *(item.data for item in items)])
-    chunks, position = [], len(header)
+    chunks = []
+    position = len(header)
     for item in items:
         chunks.append(Chunk(item.entry.name, item.box.offset, item.box.shape, path, position, item.checksum))
         position += len(item.data)
@@ -153,9 +158,11 @@ def _slice_name(entry: TensorEntry, box: Box) -> str:
 
     A whole tensor keeps its name. The bounds of a DTensor's slice refer to the global tensor.
     """
-    shape, origin = entry.shape, (0,) * len(entry.shape)
+    shape = entry.shape
+    origin = (0,) * len(entry.shape)
     if entry.dist is not None and entry.dist.offset is not None:
-        shape, origin = entry.dist.shape, entry.dist.offset
+        shape = entry.dist.shape
+        origin = entry.dist.offset
     if box.shape == shape:
         return entry.name
     bounds = (f"{o + a}:{o + a + n}" for o, a, n in zip(origin, box.offset, box.shape, strict=True))

@@ -297,7 +297,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _numbers(parser: argparse.ArgumentParser, **flags: tuple[float, str]) -> None:
     """Declare numeric flags. Each flag has the type of its default value."""
     for name, (default, text) in flags.items():
-        flag, help_text = f"--{name.replace('_', '-')}", f"{text} (default {default:g})"
+        flag = f"--{name.replace('_', '-')}"
+        help_text = f"{text} (default {default:g})"
         parser.add_argument(flag, type=type(default), default=default, metavar="N", help=help_text)
 
 

@@ -197,7 +197,8 @@ def _report(
     """Print the new warnings of a run, and then its line."""
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
-    name, (word, code) = run.plan.name, _outcome(findings)
+    name = run.plan.name
+    (word, code) = _outcome(findings)
     text = f"{run.length} steps" + (
         f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
     )

@@ -188,7 +188,8 @@ def _export(store: CheckpointStore, args: argparse.Namespace, checkpoint: Checkp
             export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
             count, left_out = len(models[name].weights), sorted(models[name].others)
         else:
-            count, left_out = export_adapter(reader, models[name], args.adapter, output), []
+            count = export_adapter(reader, models[name], args.adapter, output)
+            left_out = []
     except TransportError as error:
         raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
     if left_out:

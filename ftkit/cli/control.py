@@ -57,7 +57,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Send the request, wait for the outcome and print it."""
-    what, name = args.command, args.replica
+    what = args.command
+    name = args.replica
     if args.wait_s <= 0:
         raise ConfigError(f"--timeout must be greater than 0 seconds, got {args.wait_s:g}")
     settings = settle(args)
@@ -150,9 +151,11 @@ def holders_of_state(job: JobView) -> list[str]:
     """
     if job.quorum is None:
         return []
-    newest, holders = job.quorum.newest(), []
+    newest = job.quorum.newest()
+    holders = []
     for name, life, version in job.quorum.members:
-        record, stats = job.members.get(name), job.stats.get(name)
+        record = job.members.get(name)
+        stats = job.stats.get(name)
         has_stepped = stats is not None and stats.incarnation == life and stats.epoch >= job.quorum.id
         if record is not None and record.incarnation == life and (version == newest or has_stepped):
             holders.append(name)
@@ -215,7 +218,8 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
 
     With --wait, also wait until the group has left. With --wait-back, wait until it has rejoined.
     """
-    keys, wait_s = JobKeys(job), args.wait_s
+    keys = JobKeys(job)
+    wait_s = args.wait_s
 
     def left() -> str | None:
         found = etcd.get(keys.member_of(name))

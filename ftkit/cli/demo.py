@@ -84,7 +84,8 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError(f"--seconds must be above 0, got {args.seconds:g}")
     # Treat SIGTERM like Ctrl-C, which also stops the launch gracefully.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    folder, begun = args.out or Path(tempfile.mkdtemp(prefix="ftkit-demo-")), time.monotonic()
+    folder = args.out or Path(tempfile.mkdtemp(prefix="ftkit-demo-"))
+    begun = time.monotonic()
     folder = folder.resolve()
     # Remove the files of an earlier demo.
     for old in (*folder.glob("journal/*.jsonl"), *folder.glob("logs/*.log")):

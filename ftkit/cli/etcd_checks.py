@@ -270,7 +270,8 @@ def judge_version(version: str, *, own: bool = False) -> Diagnosis:
     Some etcd releases can corrupt data after a crash. They are still accepted if ftkit started the server
     itself (`own`), because that server keeps its data for only one run.
     """
-    name, numbers = "etcd version", release(version)
+    name = "etcd version"
+    numbers = release(version)
     if (3, 5, 0) <= numbers <= (3, 5, 2):
         text = (
             f"{version}: 3.5.0 to 3.5.2 were withdrawn, since a crash can leave servers with inconsistent "

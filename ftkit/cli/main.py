@@ -165,7 +165,8 @@ def _run_and_report(words: list[str]) -> int:
 
 def _report(error: str) -> None:
     """Print the error that ends the command."""
-    origin, text = json_origin(), "\n".join(map(plain, error.split("\n")))
+    origin = json_origin()
+    text = "\n".join(map(plain, error.split("\n")))
     sys.stderr.write((f"ftkit: {text}" if origin is None else origin.line(error, "ERROR")) + "\n")
 
 
@@ -176,10 +177,12 @@ def _run(words: list[str], debug: bool) -> int:
         at = words.index("run") + 1
         words[at:], args.form = command.respell(words[at:])
     # Arguments after -- belong to the launched program, even if they look like ftkit's flags.
-    own, rest = words, None
+    own = words
+    rest = None
     if "--" in words:
         at = words.index("--")
-        own, rest = words[:at], words[at + 1 :]
+        own = words[:at]
+        rest = words[at + 1 :]
     args, unknown = parser.parse_known_args(own, args)
     if args.version:
         import importlib.metadata

@@ -384,7 +384,8 @@ def _spec(
     has_spares: bool,
 ) -> LaunchSpec:
     """Describe the replica groups of this command, or raise ConfigError."""
-    count, name = args.replicas_per_node or 1, settings.replica_id
+    count = args.replicas_per_node or 1
+    name = settings.replica_id
     nodes = args.nnodes or 1
     nproc = args.nproc_per_node or count
     most = LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts

@@ -47,7 +47,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Request the stacks and print them."""
-    settings, name = settle(args), args.replica
+    settings = settle(args)
+    name = args.replica
     keys = JobKeys(settings.job)
     with open_etcd(settings) as etcd:
         # A group that was excluded because it hangs has only its metrics in etcd.

@@ -77,7 +77,8 @@ def _remove(folder: Path) -> None:
 
 
 def _try(storage: Storage) -> None:
-    name, content = f"probe-{secrets.randbits(62)}", secrets.token_bytes(4096)
+    name = f"probe-{secrets.randbits(62)}"
+    content = secrets.token_bytes(4096)
     storage.list()  # A missing bucket gives the clearest error here.
     storage.write(name, [content])
     try:

@@ -170,7 +170,9 @@ def respell(
             word = "-m"
         given, equals, value = word.partition("=")
         if given[:2] in theirs and given[2:]:
-            given, equals, value = word[:2], "=", word[2:]
+            given = word[:2]
+            equals = "="
+            value = word[2:]
         flag = given.replace("_", "-")
         meant = [flag] if flag in actions else [name for name in names if name.startswith(flag)]
         if len(meant) != 1:  # The parser reports the unknown flag.

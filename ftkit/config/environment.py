@@ -47,7 +47,8 @@ def _closest(variable: str, settings: Collection[str]) -> str:
 
     A known variable matches if its name is spelled similarly, or if `variable` is that name plus extra words.
     """
-    name, names = variable.removeprefix(PREFIX), [setting.removeprefix(PREFIX) for setting in settings]
+    name = variable.removeprefix(PREFIX)
+    names = [setting.removeprefix(PREFIX) for setting in settings]
     close = difflib.get_close_matches(name, names, n=1, cutoff=0.8)
     close = close or sorted((known for known in names if f"_{known}_" in f"_{name}_"), key=len, reverse=True)
     return PREFIX + close[0] if close else ""

@@ -18,9 +18,14 @@ IP = ipaddress.IPv4Address | ipaddress.IPv6Address
 _MESSAGE = struct.Struct("=IHHII")
 _ADDRESS = struct.Struct("=BBBBI")
 _ATTRIBUTE = struct.Struct("=HH")
-_NEW_ADDRESS, _GET_ADDRESSES, _DUMP = 20, 22, 0x301
-_PEER, _LOCAL = 1, 2
-_SECONDARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20
+_NEW_ADDRESS = 20
+_GET_ADDRESSES = 22
+_DUMP = 0x301
+_PEER = 1
+_LOCAL = 2
+_SECONDARY = 0x01
+_DUPLICATE = 0x08
+_DEPRECATED = 0x20
 
 
 def interfaces() -> dict[str, list[IP]]:

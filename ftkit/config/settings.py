@@ -606,7 +606,8 @@ def _derive(found: dict[str, Any]) -> None:
 
     timeout = found["timeout"]
     if found["alone"]:
-        found["min_replicas"], found["expected_replicas"] = 1, None
+        found["min_replicas"] = 1
+        found["expected_replicas"] = None
     if found["planned_batch"] and not found["max_replicas"]:
         found["max_replicas"] = max(found["expected_replicas"] or 0, found["min_replicas"])
     found["etcd"] = values.with_scheme(
@@ -629,7 +630,8 @@ def _derive(found: dict[str, Any]) -> None:
 
 def _choose_address(found: dict[str, Any], gloo: tuple[str, ...]) -> None:
     """Resolve the settings `bind` and `advertise` to addresses of this host, and store them in `found`."""
-    bind, advertise = found["bind"] or "", found["advertise"] or ""
+    bind = found["bind"] or ""
+    advertise = found["advertise"] or ""
     found["address_rule"] = rule = AddressRule(bind=bind, advertise=advertise, gloo=gloo, etcd=found["etcd"])
     found["bind"], found["advertise"] = rule.first()
 

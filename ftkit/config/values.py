@@ -282,7 +282,8 @@ def without_password(text: str) -> str:
 def without_secrets(words: Iterable[str]) -> str:
     """Format a command line for a message, and mask the passwords and tokens in it."""
     flag = r"(?i)--?[\w-]*(?:password|passwd|[-_]pass|pwd|token|secret|user|api[-_]key)"
-    shown, secret = [], False
+    shown = []
+    secret = False
     for word in words:
         name, equals, value = word.partition("=") if word.startswith("-") else ("", "", word)
         if secret or (equals and re.fullmatch(flag, name)):

@@ -21,7 +21,8 @@ from ftkit.core.quorum import View, is_live
 RETRY_S = 60.0
 """After a storage error, the next checkpoint is attempted within this many seconds."""
 
-_SHARED, _ALONE = 1, 2
+_SHARED = 1
+_ALONE = 2
 _NOTICE = -1
 """A replica with a preemption notice sends this in place of "no failure".
 
@@ -31,7 +32,8 @@ The maximum has this value only if all members send it, so a release that does n
 AUTO = "auto"
 SHARE = 0.01
 """The share of the training time that automatic checkpoints may cost."""
-FIRST_S, LEAST_S = 5.0, 1.0
+FIRST_S = 5.0
+LEAST_S = 1.0
 """The automatic interval before any measurement, and its lower limit."""
 
 
@@ -64,7 +66,8 @@ class AutoInterval:
 
     def begin(self) -> None:
         """Record that a checkpoint has begun."""
-        self._beside, self.blocked_s = [], 0.0
+        self._beside = []
+        self.blocked_s = 0.0
 
     def met(self, interval_s: float) -> None:
         """Leave out the step that a membership change delays. A joiner starts from its peers' interval."""
@@ -74,7 +77,8 @@ class AutoInterval:
 
     def count(self, now: float, *, busy: bool) -> None:
         """Record a committed step. `busy` says whether any rank is still writing the checkpoint."""
-        before, self._voted_at = self._voted_at, now
+        before = self._voted_at
+        self._voted_at = now
         if before is not None:
             (self._usual if self._beside is None else self._beside).append(now - before)
         if self._beside is not None and not busy:
@@ -121,7 +125,8 @@ class SaveSchedule:
 
     def hear_notice(self, *, holds_back: bool = False) -> None:
         """Record that this replica will be preempted. While it `holds_back`, no checkpoint becomes due."""
-        self.has_notice, self._holds_back = True, holds_back
+        self.has_notice = True
+        self._holds_back = holds_back
 
     def measure(self, took_s: float, write_s: float, num_writers: int) -> None:
         """Record the duration of a checkpoint, of which this rank has spent `write_s` on its own share."""
@@ -194,7 +199,10 @@ class SaveSchedule:
 
     def begin(self, now: float) -> None:
         """Record that a checkpoint has begun."""
-        self._agreed, self.requested, self._last_at, self._retry_at = 0, False, now, math.inf
+        self._agreed = 0
+        self.requested = False
+        self._last_at = now
+        self._retry_at = math.inf
         if self.auto:
             self.auto.begin()
 

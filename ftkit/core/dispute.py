@@ -86,18 +86,17 @@ class Dispute:
 
     def apply_group_status(self, status: GroupStatus) -> None:
         """Adopt the all-reduced result of `group_status`."""
-        self._opinion, self._clashed_on, self._num_clashes = (
-            status.opinion,
-            status.clashed_on,
-            status.num_clashes,
-        )
+        self._opinion = status.opinion
+        self._clashed_on = status.clashed_on
+        self._num_clashes = status.num_clashes
 
     def greeting(self, quorum: Quorum, replica_id: str, failures: int) -> list[int]:
         """Return this rank's part of a MAX all-reduce. `failures` counts its failed steps in a row.
 
         A ruling is due after a member with errors of its own has given up, and before all others would.
         """
-        before, self._members = self._members, [entry[:2] for entry in quorum.members]
+        before = self._members
+        self._members = [entry[:2] for entry in quorum.members]
         if before != self._members or quorum.finished_at is not None:
             self.forget_clashes()
             failures = 0

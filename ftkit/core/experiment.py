@@ -107,7 +107,9 @@ def compare(ours: Experiment, theirs: Experiment | None) -> ExperimentVerdict:
         return ExperimentVerdict(
             Relation.UNKNOWN, "an earlier release of ftkit has not recorded the experiment"
         )
-    tie, options, facts = _tie(ours, theirs), other_options(ours, theirs), _other_facts(ours, theirs)
+    tie = _tie(ours, theirs)
+    options = other_options(ours, theirs)
+    facts = _other_facts(ours, theirs)
     reasons = options[:1]
     if facts:
         more = f" and {len(facts) - _MOST_NAMED} more" if facts[_MOST_NAMED:] else ""

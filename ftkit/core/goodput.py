@@ -29,7 +29,8 @@ CAUSES = {
 """The causes of lost time. Each key is an identifier for programs, and each value is a label for display."""
 _FAILURES, _JOINS, _QUORUM, _CHECKPOINTS, _REPEATED, _PAUSES, _PRODUCTIVE = range(len(CAUSES) + 1)
 
-PAUSE_S, PAUSE_FACTOR = 0.5, 3.0
+PAUSE_S = 0.5
+PAUSE_FACTOR = 3.0
 """The two thresholds that decide whether a slow step counts as a pause in training.
 
 The step must take `PAUSE_S` seconds longer than a usual step, and also `PAUSE_FACTOR` times as long. Its
@@ -40,7 +41,9 @@ NUM_FIELDS = len(CAUSES) + 2
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
-_VALUE_BITS, _RANK_BITS, _LONGEST_STREAK = 42, 17, 8
+_VALUE_BITS = 42
+_RANK_BITS = 17
+_LONGEST_STREAK = 8
 _VALUE = (1 << _VALUE_BITS) - 1
 
 
@@ -192,7 +195,8 @@ class TimeAccount:
 
         Return how many seconds of `work_s` were lost to `disruption`.
         """
-        seconds, excess_s = self._seconds, 0.0
+        seconds = self._seconds
+        excess_s = 0.0
         if self._recent and (disruption is not None or work_s > PAUSE_S):
             usual_s = median_low(self._recent) * size
             if disruption is not None or work_s > max(usual_s + PAUSE_S, usual_s * PAUSE_FACTOR):
@@ -211,7 +215,8 @@ class TimeAccount:
                 seconds[_JOINS if disruption.joined else cause] += disruption.regroup_s
                 seconds[_QUORUM] += disruption.quorum_s + hidden_s
         if step != self._last + 1 or not self._streak:
-            self._streak, self._first = 0, self._first or step
+            self._streak = 0
+            self._first = self._first or step
         self._streak += 1
         self._last = step
         if step > self._highest:
@@ -238,7 +243,8 @@ class TimeAccount:
         """
         if reduced[0] != own[0]:
             *millis, self._highest = [word & _VALUE for word in reduced]
-            self._seconds, self.is_open = [value / 1e3 for value in millis], True
+            self._seconds = [value / 1e3 for value in millis]
+            self.is_open = True
 
     def totals(self, quorum_id: int, run: str, time: float) -> Totals:
         """Return the job's productive and lost time. `time` is the Unix time of the last counted step."""

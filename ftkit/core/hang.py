@@ -127,7 +127,8 @@ class HangDetector:
         `leave_within_s` shortens the time from the exclusion to the kill, for a group that is told to leave.
         """
         has_moved = self._count_idle_time(activity, passed_s)
-        is_new, self._complaint = complaint != self._complaint, complaint
+        is_new = complaint != self._complaint
+        self._complaint = complaint
         self.is_spared = self.hangs and is_last_holder and self.idle_s >= self._patience_s + self.grace_s
         if self.hangs:
             # One rank may continue up to its next collective while another rank still hangs.
@@ -164,7 +165,8 @@ class HangDetector:
         rank. Their progress must not hide the hang. A section, in contrast, accounts for the time of all
         ranks, because the other ranks wait for the rank that is in the section.
         """
-        before, self._activity = self._activity, activity
+        before = self._activity
+        self._activity = activity
         moved = {rank for rank, mark in activity.progress.items() if mark != before.progress.get(rank)}
         has_section = bool(before.allowed_s or activity.allowed_s)
         is_excused = (activity.waits and not self.hangs) or (bool(moved) and has_section)

@@ -64,7 +64,8 @@ def plan(
     if replica_id not in ids:
         raise KeyError(f"{replica_id} is not a member of quorum {quorum.id}")
     held = [s.version for s in quorum.members] if versions is None else versions
-    highest, sources = held[0], ids
+    highest = held[0]
+    sources = ids
     if held.count(highest) < len(ids):  # After most deaths, the ranks of a large job can skip this.
         highest = max(held)
         sources = [r for r, version in zip(ids, held, strict=True) if version == highest]

@@ -78,7 +78,8 @@ class Iteration:
 
     def open(self, *, can_undo: bool) -> None:
         """Begin an iteration. `can_undo` says whether it has a savepoint."""
-        self.progress, self.can_undo = IterationProgress.OPEN, can_undo
+        self.progress = IterationProgress.OPEN
+        self.can_undo = can_undo
 
     def commit(self) -> bool:
         """Record a committed update, and return whether it completes an iteration without any failure."""
@@ -101,10 +102,9 @@ class Iteration:
     def rely_on(self, holders: Collection[str]) -> None:
         """Record that the committed update has trained on the batches of these replicas."""
         if holders and not self.can_undo and self.progress is not IterationProgress.CLOSED:
-            self.progress, self._holders = (
-                IterationProgress.COMMITTED,
-                set(),
-            )  # It has drawn what earlier ones lost.
+            # It has drawn what earlier ones lost.
+            self.progress = IterationProgress.COMMITTED
+            self._holders = set()
         if self.is_intact:
             self._holders.update(holders)
 
@@ -138,11 +138,14 @@ class Iteration:
     def receive(self) -> None:
         """Record that a heal has replaced the state, and with it the savepoint and the committed updates."""
         self.progress = IterationProgress.FAILED if self.must_repeat else IterationProgress.CLOSED
-        self.can_undo, self._holders = False, set()
+        self.can_undo = False
+        self._holders = set()
 
     def close(self) -> None:
         """End the iteration."""
-        self.progress, self.can_undo, self._holders = IterationProgress.CLOSED, False, set()
+        self.progress = IterationProgress.CLOSED
+        self.can_undo = False
+        self._holders = set()
 
     # -- joining, leaving and staying in step ----------------------------------------------------------
 
@@ -180,7 +183,8 @@ class Iteration:
 
     def end(self) -> None:
         """Record that the step is over, committed or not, and move to the place that `turns` predicts."""
-        was_out_of_step, self._begun_at = self.is_out_of_step, None
+        was_out_of_step = self.is_out_of_step
+        self._begun_at = None
         self._skips_from = self.place if was_out_of_step and not self.is_at_top else None
 
     @property

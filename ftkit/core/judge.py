@@ -86,7 +86,8 @@ def is_over(seen: Seen, abort: Abort) -> bool:
     That is the case if etcd already announces the failure of the same or a later quorum. It is also the case
     if the members have moved on to a newer quorum.
     """
-    newest, stands = seen.quorum, seen.abort
+    newest = seen.quorum
+    stands = seen.abort
     gone_on = newest is not None and newest.id > abort.epoch and not 0 < newest.after <= abort.epoch
     return gone_on or (stands is not None and stands.epoch >= abort.epoch)
 
@@ -111,7 +112,8 @@ def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
     # All members of the quorum that committed `version` hold it, whatever they held when the quorum formed.
     needed = None if quorum is None or quorum.id == version.epoch else min(version, quorum.newest())
     for name in seen.members.keys() - {replica_id}:
-        ticket, entry = pending_ticket(seen, name), seen.entry(name)
+        ticket = pending_ticket(seen, name)
+        entry = seen.entry(name)
         if ticket is not None:
             has_missed_vote = ticket.version >= FRESH and ticket.version.step == version.step - 1
             if not ticket.leaving and (ticket.version >= version or has_missed_vote):
@@ -193,7 +195,8 @@ def _may_train_on(ticket: Ticket, finished: Finished, run: Run) -> bool:
     iterations differently. The replica that has trained longer decides. If both have trained equally long,
     the replica that still has data continues.
     """
-    step, final = ticket.version.step, finished.version.step
+    step = ticket.version.step
+    final = finished.version.step
     if step > final:
         return True
     if ticket.trains_since is None:  # a user may start it by hand from the last checkpoint, to train longer

@@ -160,7 +160,8 @@ class Member:
                     self._long_wait = self.seen.abort
                 self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
             case ev.Ready():
-                self.record, self._run_of = event.record, event.run
+                self.record = event.record
+                self._run_of = event.run
                 self.seen.reached_at = event.reached_at
                 if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
                     policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
@@ -178,7 +179,8 @@ class Member:
                 if event.waited:
                     self._waited_in = max(self._waited_in, event.quorum_id)
             case ev.Leaving():
-                self.leaving, self.was_asked = True, event.asked
+                self.leaving = True
+                self.was_asked = event.asked
                 self._renew_ticket()
             case ev.Died() | ev.Goodbye():
                 self._on_end(event)
@@ -220,7 +222,8 @@ class Member:
         long time, or if it was formed without this group. Normally a group that has waited itself is not to
         blame. With `has_copies`, its ranks also wait for each other, so that is no excuse.
         """
-        last, abort = self.last_quorum, self._long_wait
+        last = self.last_quorum
+        abort = self._long_wait
         if last is None or (self.leaving and not self.was_asked):
             return 0
         if is_left_out(self.seen, self.replica_id, last):
@@ -296,7 +299,9 @@ class Member:
     def _run(self, quorum: Quorum) -> None:
         """Record that the ranks are in this quorum, or are about to enter it."""
         self.running = self.last_quorum = quorum
-        self.inside, self.first_version, self.following = quorum.after == 0, None, None
+        self.inside = quorum.after == 0
+        self.first_version = None
+        self.following = None
         self._planned = {}
         self._heard = max(self._heard, quorum.id)
         self._over = {number: alone for number, alone in self._over.items() if number >= quorum.id}
@@ -383,7 +388,9 @@ class Member:
             repeats=self.repeats(event),
         )
         if isinstance(event, ev.Goodbye) and (event.finished or event.reached_end):
-            run, since, before = self._run_of, event.trains_since, self.seen.finished
+            run = self._run_of
+            since = event.trains_since
+            before = self.seen.finished
             if before is not None and before.version == event.version:
                 since = min(since, before.trains_since)
             end = Finished(
@@ -406,7 +413,8 @@ class Member:
         The method compares the current situation with the desired one. For example, it requests an etcd write
         if this replica's key is not stored yet.
         """
-        self._wake, self._now = None, now
+        self._wake = None
+        self._now = now
         out = self._out = []
         if self.gone:
             return out
@@ -448,7 +456,8 @@ class Member:
     def _keep_keys(self) -> None:
         if self.record is None:
             return
-        claim, stored = self._claim(), self.seen.members.get(self.replica_id)
+        claim = self._claim()
+        stored = self.seen.members.get(self.replica_id)
         if claim != self.record.last_holder_of:
             self.record = msgspec.structs.replace(self.record, last_holder_of=claim)
             self._mark_keys_outdated()
@@ -485,7 +494,8 @@ class Member:
             if self.ticket is not None and quorum.id >= self.ticket.epoch:
                 self._answer(self.want, quorum)
             return
-        running, entered = self.running, self._entered
+        running = self.running
+        entered = self._entered
         if running is not None and entered is not None and running.id < entered.quorum_id == quorum.id:
             self._run(quorum)  # the previous keeper had offered it
             self._on_entered(entered)
@@ -527,7 +537,8 @@ class Member:
         self.want = self.ticket = self._stalled_at = None
         if self._is_past:  # its abort names a quorum id that the other members now reuse
             self._abort = None
-        self._yields, self._is_past = 0.0, False
+        self._yields = 0.0
+        self._is_past = False
         self._run(quorum)
         self._offer(quorum)
 
@@ -568,7 +579,8 @@ class Member:
         self._is_past = self._is_past or has_job_restarted(self.seen, self.last_quorum)
         if not self._is_past:
             return
-        running, want = self.running, self.want
+        running = self.running
+        want = self.want
         if running is not None and running.id not in self._over:
             self._over[running.id] = True
             self._out.append(
@@ -584,7 +596,8 @@ class Member:
         Write nothing if the peers may have moved on to a newer quorum (invariant I9). Return whether a write
         is needed.
         """
-        last, seen = self.last_quorum, self.seen.quorum
+        last = self.last_quorum
+        seen = self.seen.quorum
         if last is None or self._yields or self._is_past or (seen is not None and seen.id > last.id):
             return False
         last = msgspec.structs.replace(last, after=0, restored=True)  # readers may know another predecessor
@@ -638,7 +651,8 @@ class Member:
 
         Return None before the quorum has committed a step or healed its joiners, and after it has ended.
         """
-        running, entered = self.running, self._entered
+        running = self.running
+        entered = self._entered
         if running is None or running.id in self._over:
             return None
         if self.first_version is not None:
@@ -676,7 +690,8 @@ class Member:
 
     def _why_waiting(self, order: tuple[str, ...]) -> str:
         """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""
-        quorum, limit = self.seen.quorum, self.policy.max_replicas
+        quorum = self.seen.quorum
+        limit = self.policy.max_replicas
         if quorum is not None and any(entry.replica_id == self.replica_id for entry in quorum.deferred):
             return "this replica has missed a commit, and receives the state before its peers' next step"
         if quorum is not None and 0 < limit <= len(quorum.members) and not self.seen.entry(self.replica_id):

@@ -27,7 +27,8 @@ PROPOSE_STAGGER_S = 0.1
 The first replica writes at once. Each backup waits this much longer than the one before it.
 """
 
-REST_S, REST_PER = 0.01, 32
+REST_S = 0.01
+REST_PER = 32
 """After deciding to wait, a proposer rests for `REST_S` seconds per `REST_PER` replicas of the job.
 
 A decision examines all members, so one decision per ticket would take quadratic time. The last ticket ends
@@ -82,7 +83,8 @@ class Proposing:
             return Wait(reason="", until=until)
         finished_at = None
         if at_work is None:
-            finished_at, policy = final_step(seen, run), self._policy
+            finished_at = final_step(seen, run)
+            policy = self._policy
             if finished_at is not None:  # the quorum commits nothing, so any number of members will do
                 policy = msgspec.structs.replace(policy, min_replicas=1, expected_replicas=0)
             decision = decide(seen, policy, now)
@@ -90,7 +92,8 @@ class Proposing:
             decision = self._follow_heal(seen, at_work.quorum, at_work.version, now)
         else:
             running = at_work.quorum
-            previous, self._trained_in = self._trained_in, running
+            previous = self._trained_in
+            self._trained_in = running
             if (previous is None or previous.id != running.id) and restarts_pause(previous, running):
                 self._pause_begun = now
             decision = follow(seen, running, at_work.version, self._policy, now, begun=self._pause_begun)

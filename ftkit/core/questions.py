@@ -24,11 +24,13 @@ class Questions:
 
     def begin_step(self) -> None:
         """Count from the start again, because all members begin a step together."""
-        self.number, self.is_behind = 0, False
+        self.number = 0
+        self.is_behind = False
 
     def vote(self) -> None:
         """Record that a step has ended."""
-        self._num_attempts, self._shares_tail = 0, False
+        self._num_attempts = 0
+        self._shares_tail = False
 
     def count(self) -> None:
         """Record that the script asks its next question."""
@@ -45,7 +47,8 @@ class Questions:
 
     def regrouped(self, *, is_answered: bool, is_followed: bool) -> None:
         """Record a new quorum after a failed question. `is_followed` means that it has healed late peers."""
-        self.is_behind, self._shares_tail = not is_answered, is_followed
+        self.is_behind = not is_answered
+        self._shares_tail = is_followed
 
     def skip(self) -> None:
         """Record that the peers answer no question before the next step."""

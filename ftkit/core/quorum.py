@@ -135,7 +135,8 @@ def pending_ticket(view: View, replica_id: str) -> Ticket | None:
     Outdated requests are ignored. A request is outdated if the replica has since disappeared or restarted. It
     is also outdated if the requested quorum has already formed.
     """
-    ticket, record = view.tickets.get(replica_id), view.members.get(replica_id)
+    ticket = view.tickets.get(replica_id)
+    record = view.members.get(replica_id)
     if ticket is None or record is None or ticket.incarnation != record.incarnation:
         return None
     return ticket if ticket.epoch > quorum_id(view) else None
@@ -230,7 +231,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     wait = _wait_for_last_holder(view, tickets, best)  # rule 4
     if wait is not None:
         return wait
-    given_up, is_early = [], False
+    given_up = []
+    is_early = False
     newest = max((candidates[r].version for r in old), default=BROKEN)
     if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
         asking = {(r, ticket.incarnation) for r, ticket in candidates.items()}
@@ -383,7 +385,8 @@ def _wait_to_replace(
     if since is None or now >= since + policy.takeover_after:
         return None
     until = since + policy.takeover_after
-    names, quorum = _names([s.replica_id for s in unproven]), f"quorum {quorum_id(view)}"
+    names = _names([s.replica_id for s in unproven])
+    quorum = f"quorum {quorum_id(view)}"
     why = f"{names} of {quorum} disappeared without proof of death"
     if begun is not None:
         why = f"only {names} had the state of {quorum}"

@@ -253,14 +253,16 @@ class Rank:
         self.left_out = self.left_out or left_out
         if self.error:
             return False
-        self.error, self.error_is_own = why or "it failed", own
+        self.error = why or "it failed"
+        self.error_is_own = own
         self.has_waited = waited
         return True
 
     def leave(self, why: str, now: float) -> None:
         """Record that this replica group wants to leave the job, preferably at the end of the next step."""
         if not self.leaving:
-            self.leaving, self._leaving_since = why, now
+            self.leaving = why
+            self._leaving_since = now
 
     def renounce_result(self) -> None:
         """Leave at once, because the job has finished and this rank's state is not the final one."""
@@ -270,7 +272,8 @@ class Rank:
     def give_up(self, fault: GiveUpReason, why: str) -> None:
         """End the quorum, and record that this replica must exit instead of asking for another one."""
         if fault > self.fault:
-            self.fault, self.gave_up = fault, why
+            self.fault = fault
+            self.gave_up = why
             self.fail(why)
 
     def offer(self, quorum: Quorum) -> bool:
@@ -302,10 +305,13 @@ class Rank:
         return all(entry[:2] in inside for entry in following.members)
 
     def _enter(self, quorum: Quorum) -> None:
-        self.quorum, self.phase = quorum, Phase.MEETING
+        self.quorum = quorum
+        self.phase = Phase.MEETING
         if self._is_state_obsolete(quorum):
-            self.version, self._left = BROKEN, 0
-        self.error, self.error_is_own = self._over.get(quorum.id, ""), False
+            self.version = BROKEN
+            self._left = 0
+        self.error = self._over.get(quorum.id, "")
+        self.error_is_own = False
         self.left_out = self.joins = self.has_waited = False
 
     def _is_state_obsolete(self, quorum: Quorum) -> bool:
@@ -416,14 +422,16 @@ class Rank:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
         if self.lacks_moments:  # The late transfer ends with its quorum (I5).
-            self.version, self.lacks_moments = BROKEN, False
+            self.version = BROKEN
+            self.lacks_moments = False
         if self.quorum.finished_at is not None:
             self._count_discarded_step()
         elif not self.rests:
             self._count_failure()
         self.rests = False
         self.quorum = self.following = None
-        self.error, self.phase = "", Phase.OUT
+        self.error = ""
+        self.phase = Phase.OUT
 
     def _count_discarded_step(self) -> None:
         """Count a step that the script attempted after training had finished.
@@ -456,8 +464,10 @@ class Rank:
         No peer is blamed if a failure repeats among the same healthy replicas, as with a bug in the script.
         """
         assert self.quorum is not None, "a quorum has failed"
-        entries, newest = self.quorum.members, self.quorum.newest()
-        before, self._failed_with = self._failed_with, entries
+        entries = self.quorum.members
+        newest = self.quorum.newest()
+        before = self._failed_with
+        self._failed_with = entries
         if self.error_is_own or self.trains_since is None or self.version < newest:
             return False
         has_changed = self._failures > 0 and [s[:2] for s in before] != [s[:2] for s in entries]
@@ -492,7 +502,8 @@ class Rank:
         them with a MAX all-reduce, and passes the result to `met`.
         """
         assert self.quorum is not None, "the rank is in a quorum"
-        question, position = self.question, self.loop.position
+        question = self.question
+        position = self.loop.position
         numbers = pack(Greeting(not self.resumes, self.drift.found, question, question, position, position))
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
@@ -508,11 +519,14 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
-        heard, members = unpack(Greeting, greetings), greetings[len(Greeting._fields) :]
+        heard = unpack(Greeting, greetings)
+        members = greetings[len(Greeting._fields) :]
         self.drift.found = bool(heard.states_differ)
         self.all_ask = heard.max_question == heard.min_question > 0
         self.loop.met(heard)
-        epochs, steps, since = members[::3], members[1::3], members[2::3]
+        epochs = members[::3]
+        steps = members[1::3]
+        since = members[2::3]
         versions = [Version(epochs[0], steps[0])] * len(since)
         if epochs[:-1] != epochs[1:] or steps[:-1] != steps[1:]:  # usually all are equal
             versions = list(map(Version, epochs, steps))
@@ -704,7 +718,9 @@ class Rank:
 
     def resume(self, version: Version) -> None:
         """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
-        self.version, self.trains_since, self._resumed = version, None, True
+        self.version = version
+        self.trains_since = None
+        self._resumed = True
 
     def give_way(self) -> None:
         """Rank a state that the script has loaded below any checkpoint of the same step (C6).
@@ -716,7 +732,8 @@ class Rank:
 
     def healed(self) -> None:
         """Record that all members hold the same state."""
-        self.phase, self.drift.found = Phase.READY, False
+        self.phase = Phase.READY
+        self.drift.found = False
 
     @property
     def held(self) -> Version:
@@ -755,7 +772,8 @@ class Rank:
 
     def note_question(self, number: int, *, defers: bool = False) -> None:
         """Record which collective between two steps this rank must repeat; 0 means none."""
-        self.question, self._defers = number, defers
+        self.question = number
+        self._defers = defers
 
     def stop_comparing(self) -> None:
         """Turn off the comparison of states, which differ between the rounds of local training."""
@@ -851,14 +869,18 @@ class Rank:
 
         If this replica is not part of the next quorum, it leaves the job.
         """
-        following, self._next = self._next, None
+        following = self._next
+        self._next = None
         self.phase = Phase.READY
         if following is None and not self.all_leave:
             return
         assert self.quorum is not None, "the rank is in a quorum"
-        self._left, self.failed = self.quorum.id, ""
+        self._left = self.quorum.id
+        self.failed = ""
         self.following = None
         if following is None or following.entry(self.replica_id) is None:
-            self.quorum, self.phase, self.planned = None, Phase.LEAVING, True
+            self.quorum = None
+            self.phase = Phase.LEAVING
+            self.planned = True
         else:
             self._enter(following)

@@ -180,7 +180,8 @@ class Script:
         return [Do.SET_ROLE]
 
     def _move(self, stage: Stage, ended: set[str], to_pass: set[str]) -> None:
-        self.stage, self._ended = stage, ended
+        self.stage = stage
+        self._ended = ended
         self._to_pass = set(to_pass)
         self.has_tail_mark = self.is_tail_saved = False
         self.keep()
@@ -227,7 +228,8 @@ class Script:
 
     def begin_batch(self) -> list[Do]:
         """Hand out a batch. A failed step returns to the moment of its first one."""
-        before, self._undo = self._undo, Undo.IF_STEP_FAILS
+        before = self._undo
+        self._undo = Undo.IF_STEP_FAILS
         return [] if before is Undo.IF_STEP_FAILS else [Do.MARK]
 
     def commit_last_batch(self, name: str) -> None:
@@ -293,7 +295,8 @@ class Script:
 
     def abort(self) -> list[Do]:
         """Prepare to undo the loop body of a failed step."""
-        before, self._undo = self._undo, Undo.DUE
+        before = self._undo
+        self._undo = Undo.DUE
         return [Do.MARK] if before is Undo.NEVER else []
 
     def take_back(self) -> list[Do]:
@@ -339,8 +342,10 @@ class Script:
 
     def load(self, position: Mapping[str, Any]) -> list[Do]:
         """Continue at a position from a peer or a checkpoint. A script cannot go back within its epoch."""
-        epoch, stage = int(position["epoch"]), Stage(position.get("stage", Stage.HEAD))
-        ended, passed = set(position.get("ended", ())), self._ended - self._to_pass
+        epoch = int(position["epoch"])
+        stage = Stage(position.get("stage", Stage.HEAD))
+        ended = set(position.get("ended", ()))
+        passed = self._ended - self._to_pass
         # In the tail stage, the job has not yet run the code after the last loop that has ended.
         is_ahead = stage < self.stage or not (passed < ended if stage is Stage.TAIL else passed <= ended)
         has_moved = epoch != self.epoch or self.stage is Stage.TAIL or is_ahead

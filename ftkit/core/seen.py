@@ -222,7 +222,8 @@ class Seen(View):
         An incarnation is an id that changes with each restart. The argument `incarnation` is the replica's
         new id. The result is also "" if the replica's etcd key does not show the new id.
         """
-        own, entry = self.members.get(name), self._entries.get(name)
+        own = self.members.get(name)
+        entry = self._entries.get(name)
         holds = own is not None and own.incarnation == incarnation
         return entry.incarnation if holds and entry is not None and entry.incarnation != incarnation else ""
 
@@ -233,7 +234,8 @@ class Seen(View):
         members only for the current quorum. Of any other quorum, the members that the current one lacks are
         returned too.
         """
-        entries, untracked = self._entries, list[str]()
+        entries = self._entries
+        untracked = list[str]()
         if not self.is_current(quorum):
             if self._other is None or self._other[0] is not quorum:
                 entries = {s.replica_id: s for s in quorum.members}

@@ -23,7 +23,9 @@ from ftkit.core.model import QuorumMember
 
 WINDOW = 8
 """The minimum number of steps over which a replica's timings are summarized. Such a run is a window."""
-SLOWER, LEAST_S, LEAST_COST = 0.1, 0.001, 0.02
+SLOWER = 0.1
+LEAST_S = 0.001
+LEAST_COST = 0.02
 """The three thresholds that a replica's delay per step must reach for the replica to count as slow.
 
 * `SLOWER`: a fraction of the time that a typical replica spends on loading data and computing.
@@ -37,12 +39,15 @@ Each replica writes its timings into one slot of the reduced tensor. In a larger
 into the same slot, and the highest values win.
 """
 
-_RECENT, _STEADY = 6, 4
+_RECENT = 6
+_STEADY = 4
 """A replica is a straggler if it was steadily slow in `_STEADY` of the last `_RECENT` windows.
 
 A window is a short run of steps. "Steadily slow" means that nearly all steps of the window were slow.
 """
-_POOLED, _SPREADS, _LENIENCE = (5, 6, 12, 24), 1.8, 1.25
+_POOLED = (5, 6, 12, 24)
+_SPREADS = 1.8
+_LENIENCE = 1.25
 """The parameters of the test for a slow replica on a noisy host.
 
 On a noisy host, a few steps prove nothing. The test therefore averages a replica's delay over the last `n`
@@ -64,7 +69,8 @@ speed exceeds each threshold with a probability of about one in a million.
 
 GAIN = 1.05
 """Slow replicas are removed only if the job's samples per second are expected to grow by this factor."""
-DRAIN_WINDOWS, DRAIN_S = 6, 10.0
+DRAIN_WINDOWS = 6
+DRAIN_S = 10.0
 """How long to wait before slow replicas are removed from the job.
 
 Removing them must look worthwhile in `DRAIN_WINDOWS` consecutive windows of steps. These windows must also
@@ -170,12 +176,14 @@ class Window(NamedTuple):
 
 def _above_others(values: dict[Member, float]) -> dict[Member, float]:
     """Return each replica's value minus the median of the other values. A single replica has no entry."""
-    ascending, above = sorted(values.values()), {}
+    ascending = sorted(values.values())
+    above = {}
     low, high = len(values) // 2 - 1, (len(values) - 1) // 2
-    for member, value in values.items() if len(values) > 1 else ():
-        lower = ascending[low + (ascending[low] >= value)]
-        upper = ascending[high + (ascending[high] >= value)]
-        above[member] = value - (lower + upper) / 2
+    if len(values) > 1:
+        for member, value in values.items():
+            lower = ascending[low + (ascending[low] >= value)]
+            upper = ascending[high + (ascending[high] >= value)]
+            above[member] = value - (lower + upper) / 2
     return above
 
 
@@ -209,8 +217,10 @@ class OwnTimes:
         `rank` is this replica's rank, and `size` is the number of replicas. Pass the result of the all-reduce
         to `read_window`.
         """
-        width, own = len(ReplicaTimes._fields), sorted(self._own)
-        numbers, num = [0] * (_HEAD + width * min(size, SLOTS)), len(own)
+        width = len(ReplicaTimes._fields)
+        own = sorted(self._own)
+        numbers = [0] * (_HEAD + width * min(size, SLOTS))
+        num = len(own)
         if num < WINDOW:
             numbers[2] = 1
             return numbers
@@ -289,9 +299,12 @@ class Detector:
         that the job would save if `member` were as fast as the slowest replica outside `stragglers`.
         """
         recent = [w for w in list(self._windows)[-_RECENT:] if member in w.summaries]
-        slowdowns, costs, data_fractions = [], [], []
+        slowdowns = []
+        costs = []
+        data_fractions = []
         for window in [w for w in recent if self._was_slow(member, w)] or recent:
-            own, typical = window.summaries[member], window.typical
+            own = window.summaries[member]
+            typical = window.typical
             rest_s = max((s.mean for m, s in window.summaries.items() if m not in stragglers), default=0.0)
             slowdowns.append(own.mean / max(typical.mean, 1e-6))
             costs.append(max(0.0, own.mean - rest_s) / max(window.step_s, own.mean, 1e-6))
@@ -349,7 +362,8 @@ class DrainPolicy:
 
     def __init__(self) -> None:
         self._candidates: list[Member] = []
-        self._num_windows, self._seconds = 0, 0.0
+        self._num_windows = 0
+        self._seconds = 0.0
         """How long the removal of the slowest replicas has looked worthwhile, in windows and in seconds."""
         self._drained: set[str] = set()
         self._trial: list[float] = []
@@ -385,7 +399,9 @@ class DrainPolicy:
 
         Call this when replicas join or leave, because the earlier timings no longer apply.
         """
-        self._candidates, self._num_windows, self._seconds = [], 0, 0.0
+        self._candidates = []
+        self._num_windows = 0
+        self._seconds = 0.0
 
     def add(self, window: Window, spare: int) -> list[Member]:
         """Take the timings of the next window of steps, and return the replicas to remove now.
@@ -395,7 +411,8 @@ class DrainPolicy:
         if self._break_even_s is not None and not any(m in window.summaries for m in self._leavers):
             self._trial.append(window.step_s)
             if len(self._trial) == _TRIAL:
-                self.has_failed, self._break_even_s = median(self._trial) > self._break_even_s, None
+                self.has_failed = median(self._trial) > self._break_even_s
+                self._break_even_s = None
         candidates = _worth_draining(window, spare) if window.summaries else []
         if candidates != self._candidates:
             self.restart()
@@ -408,7 +425,8 @@ class DrainPolicy:
             return []
         self._drained.update(name for name, _ in candidates)
         self._break_even_s = window.step_s * (1 - sum(window.summaries[m].fraction for m in candidates))
-        self._leavers, self._trial = candidates, []
+        self._leavers = candidates
+        self._trial = []
         self.restart()
         return candidates
 
@@ -422,7 +440,8 @@ def _worth_draining(window: Window, spare: int) -> list[Member]:
     summaries = window.summaries
     delays_s = window.delays_s
     slow = sorted((m for m in delays_s if window.is_delay(delays_s[m])), key=delays_s.__getitem__)[::-1]
-    best, best_gain = 0, GAIN
+    best = 0
+    best_gain = GAIN
     for num in range(1, min(spare, len(slow)) + 1):
         gone = set(slow[:num])
         # Each step waits for its slowest replica, which tends to be slower than any replica's mean.
@@ -430,5 +449,6 @@ def _worth_draining(window: Window, spare: int) -> list[Member]:
         step_s = rest_s + max(0.0, window.step_s - summaries[slow[0]].mean)
         gain = (1 - sum(summaries[member].fraction for member in gone)) * window.step_s / max(step_s, 1e-6)
         if gain >= best_gain:
-            best, best_gain = num, gain
+            best = num
+            best_gain = gain
     return sorted(slow[:best])

@@ -26,17 +26,20 @@ MARGIN = 4.0
 It also replaces `FACTOR` while a member that was once excluded is on probation.
 """
 
-MOVED, REPEATED = 3, 2
+MOVED = 3
+REPEATED = 2
 """How many attempts decide on batches that move, and on batches that cannot."""
 
-SICK_SCORE, DECAY = 4.5, 0.97
+SICK_SCORE = 4.5
+DECAY = 0.97
 """A member whose score exceeds `SICK_SCORE` is sick.
 
 Each of its own faults adds 1, and each clean step multiplies the score by `DECAY`. A fault of other members
 resets the score. This finds a fault that comes and goes.
 """
 
-FALL_MOVED, FALL_REPEATED = 4.0, 64.0
+FALL_MOVED = 4.0
+FALL_REPEATED = 64.0
 """A member's overflows are ordinary until they alone have divided the loss scale by this factor.
 
 If batches cannot move, the factor is higher, because that member's data may simply have larger gradients.
@@ -133,7 +136,8 @@ def suspects_of(reports: Mapping[str, Measurement], *, is_strict: bool = True) -
     limits = [report.limit for report in reports.values() if report.limit] or [0.0]
     for norms in zip_longest(*(report.norms for report in reports.values()), fillvalue=0.0):
         usual = sorted(norm for norm in norms if 0 < norm < math.inf) or [0.0]
-        of_peers, median = FACTOR * usual[(len(usual) - 1) // 3], usual[(len(usual) - 1) // 2]
+        of_peers = FACTOR * usual[(len(usual) - 1) // 3]
+        median = usual[(len(usual) - 1) // 2]
         most = math.inf
         if is_strict and whole.on_probation and whole.data in (Data.MOVABLE, Data.LENDABLE):
             most = MARGIN * median
@@ -275,7 +279,8 @@ class Triage:
     ) -> StepFinding:
         if is_trial:  # If a member has died in it, its norms show nothing.
             self._attempts += [self._attempt(reports, suspects)] * self._is_trial
-            self._takers, self._is_trial = self._members, False
+            self._takers = self._members
+            self._is_trial = False
             return StepFinding(Action.REPEAT)
         if not suspects:
             if self._members and finishes:
@@ -390,4 +395,5 @@ class Triage:
         self._attempts = []
         self._muted = ()
         self._verdict = StepFinding(Action.COMMIT)
-        self._takers, self._is_trial = self._members, False
+        self._takers = self._members
+        self._is_trial = False

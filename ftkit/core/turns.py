@@ -134,13 +134,15 @@ class Turns:
 
     def begin_batch(self, may_measure: Callable[[], bool]) -> None:
         """Record that the body of a data loop begins. `may_measure()` says if a savepoint is affordable."""
-        self._is_in_batch, self._num_taken = True, 0
+        self._is_in_batch = True
+        self._num_taken = 0
         self.is_measuring = not self.per_batch and (self.has_top or may_measure())
 
     def begin_step(self) -> None:
         """Record that a step is about to begin, which shows whether the measured batch goes on."""
         if self.is_measuring and len(self.optimizers) < 2 and 0 < self._num_taken < PATIENCE:
-            self.following, self._first_goes_on = self._num_taken, True
+            self.following = self._num_taken
+            self._first_goes_on = True
 
     @property
     def has_overrun(self) -> bool:
@@ -172,7 +174,8 @@ class Turns:
             self.following = self._num_taken if self._num_taken < expected else 0
 
     def _follow_order(self, optimizer: object) -> None:
-        number, (before, times) = id(optimizer), self._place
+        number = id(optimizer)
+        (before, times) = self._place
         self._first = self._first or number
         self._num_votes += 1
         place = (number, min(times + 1, PATIENCE) if number == before else 1)

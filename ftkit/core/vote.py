@@ -76,7 +76,8 @@ def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Ve
     numbers, so they all reach the same decision.
     """
     votes = unpack(Ballot, reduced)
-    why, differ = "", False
+    why = ""
+    differ = False
     if votes.max_step != votes.min_step:
         why = f"members voted on different steps ({votes.min_step} to {votes.max_step})"
     elif votes.max_quorum != votes.min_quorum:
@@ -88,6 +89,7 @@ def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Ve
     elif votes.max_taken != votes.min_taken:
         why = OTHER_POSITIONS
     elif votes.max_digest != votes.min_digest:
-        why, differ = "the members hold different states", True
+        why = "the members hold different states"
+        differ = True
     following = votes.max_next if votes.max_next == votes.min_next else votes.max_quorum
     return Verdict(commit=not why, next=following, why=why, differ=differ)

@@ -211,7 +211,8 @@ class _Story:
 
     def read(self, event: Event) -> None:
         """Take the next event."""
-        kind, who = event.kind, (event.replica, event.incarnation)
+        kind = event.kind
+        who = (event.replica, event.incarnation)
         if event.step == 0 and kind in (*_TROUBLES, "exit", "left", "verdict") and self._has_steps():
             event = msgspec.structs.replace(event, step=None)  # A keeper writes 0 if it knows no step.
         if event.totals is not None:
@@ -345,7 +346,8 @@ class _Story:
         return trouble if is_cause else None
 
     def _trouble(self, event: Event) -> FaultEntry:
-        shared, who = self._shared.get(event.kind), (event.replica, event.incarnation)
+        shared = self._shared.get(event.kind)
+        who = (event.replica, event.incarnation)
         if shared is not None and not shared.exited:
             is_together = (
                 event.time <= shared.time + _TOGETHER_S and not event.replica == shared.replica != ""
@@ -373,9 +375,10 @@ class _Story:
             return  # This is the second member's copy.
         is_start = quorum.step is None
         noticed_at = self._alive_at if is_start else max(before.time, quorum.time - quorum.waited_s)
-        for who in () if quorum.planned else before.members.items():
-            if quorum.members.get(who[0]) != who[1]:
-                self._miss(who, quorum, noticed_at)
+        if not quorum.planned:
+            for who in before.members.items():
+                if quorum.members.get(who[0]) != who[1]:
+                    self._miss(who, quorum, noticed_at)
         if is_start:
             self._start(quorum, before)
         elif quorum.error and quorum.members == before.members and self._has_trained:
@@ -468,9 +471,11 @@ class _Costs:
     def read(self, totals: Totals) -> None:
         """Take the next totals."""
         step = totals.highest if totals.version is None or totals.version.step <= 0 else totals.version.step
-        last, age_s = self._last, 0.0
+        last = self._last
+        age_s = 0.0
         if last is None:
-            spent, self.downtime = {**totals.lost_s, "productive": totals.productive_s}, []
+            spent = {**totals.lost_s, "productive": totals.productive_s}
+            self.downtime = []
         elif self.downtime or totals.productive_s < last.productive_s / 2:
             spent = self._across_restart(totals.time - last.time, step - self.step)
         else:
@@ -489,12 +494,15 @@ class _Costs:
             age_s = last.time - self._blamed[-1].time
         for cause, seconds in spent.items():
             self._seconds[cause] += seconds
-            for fault in self._blamed if seconds and age_s < _COUNTS_FOR_S.get(cause, -math.inf) else ():
-                fault.cost_s += seconds / len(self._blamed)
-        self._last, self.step = totals, step
+            if seconds and age_s < _COUNTS_FOR_S.get(cause, -math.inf):
+                for fault in self._blamed:
+                    fault.cost_s += seconds / len(self._blamed)
+        self._last = totals
+        self.step = step
 
     def _across_restart(self, gap_s: float, num_steps: int) -> dict[str, float]:
-        cause, self.downtime = (*self.downtime, "failures")[0], []
+        cause = (*self.downtime, "failures")[0]
+        self.downtime = []
         step_s = self._work_s / self._num_steps if self._num_steps > 0 else 0.0
         gained_s = max(-self._seconds["productive"], min(gap_s, num_steps * step_s))
         spent = {"productive": gained_s, "repeated": max(0.0, -gained_s)}

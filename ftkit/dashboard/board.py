@@ -92,7 +92,8 @@ class Board:
         """
         self._policy = policy
         self._dater = Dater()
-        self._former, self._pace = FormerMembers(), ProgressWatch()
+        self._former = FormerMembers()
+        self._pace = ProgressWatch()
         self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
         self._rates: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
@@ -124,7 +125,8 @@ class Board:
         entry of the current quorum.
         """
         value = self._keys.whole_quorum({kv.key: kv.value for kv in keys}.get)
-        quorum, spans = decode(value, Quorum), self.timeline.spans
+        quorum = decode(value, Quorum)
+        spans = self.timeline.spans
         last = spans[-1].epoch if spans else 0
         if isinstance(quorum, str) or quorum.id <= last:
             return None
@@ -178,7 +180,8 @@ class Board:
         """Add events, and drop the earlier versions of the faults that the account has revised."""
         if not moments:
             return
-        revised, troubles = {moment.id for moment in moments} - {""}, self.timeline.troubles()
+        revised = {moment.id for moment in moments} - {""}
+        troubles = self.timeline.troubles()
         for known in list(self._moments):
             if known.id in revised or (known.event == "fault" and (known.time, known.text) not in troubles):
                 self._moments.remove(known)
@@ -188,7 +191,8 @@ class Board:
     def _sample(self, status: Report, wall: float) -> None:
         """Record the steps per second of each member, and of the job as a whole."""
         members = status.members
-        before, empty = self._member_rates, deque[tuple[float, float]](maxlen=NUM_MEMBER_RATES)
+        before = self._member_rates
+        empty = deque[tuple[float, float]](maxlen=NUM_MEMBER_RATES)
         self._member_rates = {m.replica_id: before.get(m.replica_id, empty.copy()) for m in members}
         for member in members:
             rates = self._member_rates[member.replica_id]

@@ -19,7 +19,8 @@ NUM_FORMER = 50
 """The maximum number of replicas that the dashboard still lists after they have stopped running."""
 RECENT_S = 3600.0
 """When a dashboard starts, it looks this many seconds into the past for replicas that have failed."""
-IDLE_S, IDLE_STEPS = 5.0, 5
+IDLE_S = 5.0
+IDLE_STEPS = 5
 """How long a job must go without completing a step to count as stalled.
 
 The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
@@ -58,7 +59,8 @@ class FormerMembers:
         """Return the replicas in a new status report, followed by the replicas that have stopped running."""
         listed = {member.replica_id for member in status.members}
         exited = [name for name, gone in job.departed.items() if self._departed.get(name) != gone]
-        names, self._departed = dict.fromkeys((*self._former, *self._last, *exited)), job.departed
+        names = dict.fromkeys((*self._former, *self._last, *exited))
+        self._departed = job.departed
         if self._is_first:  # A replica whose machine has died leaves no key, except in past quorums.
             recent = (span for span, following in pairwise(spans) if following.time > status.time - RECENT_S)
             names = dict.fromkeys((*(name for span in recent for name in span.members), *names))
@@ -75,7 +77,8 @@ class FormerMembers:
         )
         gone = job.departed.get(name)
         if gone is not None and (not last.incarnation or gone.proves(last.incarnation)):
-            note, step = f"gone: {gone.how or 'ended'}", gone.version.step
+            note = f"gone: {gone.how or 'ended'}"
+            step = gone.version.step
             return msgspec.structs.replace(
                 row,
                 host=gone.cause.host if gone.host else last.host,
@@ -131,10 +134,12 @@ class ProgressWatch:
         if status.step is None:
             return
         position = status.step, max((member.inner_steps or 0 for member in status.members), default=0)
-        last, self._position = self._position, position
+        last = self._position
+        self._position = position
         # A lower step is no progress. The step falls when the job resumes from a checkpoint.
         if last is None or position[0] > last[0] or position[1] > last[1]:
-            self.moved_at, self._reported_at = status.time, 0.0
+            self.moved_at = status.time
+            self._reported_at = 0.0
             self._rates.append(status.steps_per_s or 0.0)
         self._reported_at = self._reported_at or status.step_time or 0.0
         idle_s = (status.step_time or 0.0) - self._reported_at

@@ -62,7 +62,8 @@ def decode(value: bytes, kind: type[T]) -> T | str:
 
 def parse(name: str, keys: Mapping[str, bytes]) -> JobView:
     """Decode a job's keys into a `JobView`."""
-    job, prefix = JobView(name), JobKeys(name).prefix
+    job = JobView(name)
+    prefix = JobKeys(name).prefix
     quorum = JobKeys(name).whole_quorum(keys.get)
     for key, raw in keys.items():
         where = key.removeprefix(prefix)
@@ -72,7 +73,8 @@ def parse(name: str, keys: Mapping[str, bytes]) -> JobView:
         if section not in KINDS:
             continue
         field = "quorum" if section == "epoch" else section  # The etcd key keeps its released name.
-        value, place = decode(quorum if where == "epoch" else raw, KINDS[section]), getattr(job, field)
+        value = decode(quorum if where == "epoch" else raw, KINDS[section])
+        place = getattr(job, field)
         if isinstance(value, str):
             job.broken.append(f"{where}: {value}")
         elif isinstance(place, dict):
@@ -86,7 +88,8 @@ def describe_hosts(job: JobView) -> str:
     """Say how many nodes and spare hosts are alive in the groups that may have spares, or return ""."""
     sizes = {key.rpartition("/")[0]: raw for key, raw in job.places.items() if "/host-" in key}
     names = [key.rpartition("/")[2] for key in job.places]
-    nodes, needed = sum(map(str.isdigit, names)), sum(int(raw) for raw in sizes.values() if raw.isdigit())
+    nodes = sum(map(str.isdigit, names))
+    needed = sum(int(raw) for raw in sizes.values() if raw.isdigit())
     spares = max(0, sum(name.startswith("host-") for name in names) - nodes)
     return f"{nodes} of {needed} nodes, {spares} spare host{'s' * (spares != 1)}" if sizes else ""
 

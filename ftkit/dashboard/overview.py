@@ -55,7 +55,8 @@ def overview(etcd: Etcd, job: str) -> Overview:
         return None if isinstance(value, str) else value
 
     quorum = get(keys.quorum, Quorum) or get(keys.membership, Quorum)
-    live, finished = count_keys(etcd, keys.members), None
+    live = count_keys(etcd, keys.members)
+    finished = None
     reports: list[tuple[Version, float]] = []
     stats = gone = saved = None
     if quorum is not None and quorum.members:
@@ -78,7 +79,8 @@ def overview(etcd: Etcd, job: str) -> Overview:
         state = "waiting"
     else:
         state = "stalled" if stats is not None and stats.stalled_s else "training"
-    step, time = max(reports)[0].step if reports else None, max((at for _, at in reports), default=0.0)
+    step = max(reports)[0].step if reports else None
+    time = max((at for _, at in reports), default=0.0)
     return Overview(
         job=job,
         state=state,

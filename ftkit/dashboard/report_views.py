@@ -20,7 +20,8 @@ from ftkit.telemetry.event_log import Event
 from ftkit.telemetry.logs import plain
 
 _NUM_HOSTS = 10
-_NUM_FAULTS, _NUM_MOMENTS = 200, 1000
+_NUM_FAULTS = 200
+_NUM_MOMENTS = 1000
 """How much of the timeline the page draws. Its tables are complete."""
 
 
@@ -77,7 +78,8 @@ def as_html(told: Account, events: Sequence[Event]) -> str:
         "chart": chart(events, told, _NUM_FAULTS),
         "moments": logged_moments(events, told, _NUM_MOMENTS),
     }
-    script, style = page_file("parts.js", "report.js"), page_file("page.css")
+    script = page_file("parts.js", "report.js")
+    style = page_file("page.css")
     return Template(page_file("report.html")).substitute(
         data=msgspec.json.encode(data).decode().replace("<", "\\u003c"),  # No text can end the element.
         script=script,

@@ -108,7 +108,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     """The handler for the single request of a connection."""
 
     server: DashboardServer
-    server_version, sys_version = "ftkit", ""
+    server_version = "ftkit"
+    sys_version = ""
     timeout = REQUEST_S
     error_message_format = "%(code)d %(message)s\n"
     error_content_type = "text/plain; charset=utf-8"

@@ -201,7 +201,9 @@ class Dater:
         A member's report disappears with its lease, so an earlier report counts too. It is forgotten if etcd
         no longer holds the same quorum or a later one, because the job has then been deleted or wiped.
         """
-        before, self._newest, quorum = self._newest, None, job.quorum
+        before = self._newest
+        self._newest = None
+        quorum = job.quorum
         if quorum is None or not quorum.members:
             return None, 0.0
         known = _reports(job, quorum)
@@ -458,7 +460,8 @@ def _reports(job: JobView, quorum: Quorum) -> list[tuple[Version, float]]:
     """
     known = lasting_reports(quorum, job.spent, job.checkpoint)
     for entry in quorum.members:
-        gone, stats = job.departed.get(entry.replica_id), job.stats.get(entry.replica_id)
+        gone = job.departed.get(entry.replica_id)
+        stats = job.stats.get(entry.replica_id)
         if gone is not None and gone.proves(entry.incarnation):
             known.append((gone.version, 0.0))
         if stats is not None and stats.incarnation == entry.incarnation:
@@ -518,7 +521,8 @@ def _member(
             note=note,
             has_left=gone is not None and gone.proves(entry.incarnation) and gone.cause.kind is Kind.LEFT,
         )
-    record, stats = job.members[replica_id], job.stats.get(replica_id)
+    record = job.members[replica_id]
+    stats = job.stats.get(replica_id)
     if stats is None or stats.incarnation != record.incarnation:
         stats = Stats(replica_id=replica_id)  # This incarnation has published no metrics, so `time` is zero.
     healed = stats.time and stats.phase != "healing"
@@ -589,7 +593,8 @@ def _activity(
     """
     asked = [what for what in ("drain", "evict") if f"{what}/{replica_id}" in job.control]
     ticket = pending_ticket(view, replica_id)
-    held, stats = job.members[replica_id].last_holder_of, job.stats.get(replica_id)
+    held = job.members[replica_id].last_holder_of
+    stats = job.stats.get(replica_id)
     if ticket is None and held is not None:
         state = "hung" if stats is not None and stats.hang else "waiting"
         note = f"is busy or hangs, and no other replica holds the state of step {held.step}"
@@ -597,13 +602,17 @@ def _activity(
         state = "starting" if not inside else "healing" if heals else "in epoch"
         note = "" if inside else state
     elif ticket.leaving:
-        state, note = "leaving", "is leaving"
+        state = "leaving"
+        note = "is leaving"
     elif apart := [name for name in ticket.unreached if name in job.members]:
-        state, note = "waiting", f"has no working connection with {', '.join(apart[:8])}"
+        state = "waiting"
+        note = f"has no working connection with {', '.join(apart[:8])}"
     elif full:
-        state, note = "spare", "spare: takes the next place that is free"
+        state = "spare"
+        note = "spare: takes the next place that is free"
     else:
-        state, note = "waiting", f"asks for quorum {ticket.epoch} with version {ticket.version}"
+        state = "waiting"
+        note = f"asks for quorum {ticket.epoch} with version {ticket.version}"
     return state, f"asked to {' and '.join(asked)}" if asked else note
 
 

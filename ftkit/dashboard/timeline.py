@@ -170,7 +170,8 @@ class JobTimeline:
         """The newest faults."""
         self.chart = Chart()
         self._job = job
-        self._prefix, self._log = JobKeys(job).prefix, JobKeys(job).log
+        self._prefix = JobKeys(job).prefix
+        self._log = JobKeys(job).log
         self._logged_spans: list[QuorumSpan] = []
         self._logged: dict[tuple[str, str, float | None], Moment] = {}
         """The events of the log that have been returned, by their id, their text and otherwise their time."""
@@ -188,7 +189,8 @@ class JobTimeline:
         On the first call, nothing is cached yet. The events then describe the recent quorums and the running
         replica groups.
         """
-        first, self.complete = not self.complete, True
+        first = not self.complete
+        self.complete = True
         if first:
             history = sorted(key for key in keys if key.startswith(f"{self._prefix}timeline/"))
             self.known.update((key, keys[key]) for key in history[: max(0, len(history) - num_history)])
@@ -233,7 +235,8 @@ class JobTimeline:
         self._files = {key: events for key, events in self._files.items() if key in self.known}
         unique = {msgspec.json.encode(e): e for file in self._files.values() for e in file}
         events = in_order(sorted(unique.values(), key=lambda event: event.time))
-        told, before = account(events), self._logged
+        told = account(events)
+        before = self._logged
         moments = logged_moments(events, told, _MOST_LOGGED)
         self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}
         self._logged_ids, self._logged_spans = {m.id for m in moments}, logged_spans(events, NUM_SPANS)
@@ -274,7 +277,8 @@ class JobTimeline:
         """
         match found:
             case None if section == "members":
-                text, has_left = f"{name} is no longer live", self._has_left(name, before)
+                text = f"{name} is no longer live"
+                has_left = self._has_left(name, before)
                 return Moment(event="vanished", replica_id=name, text=text, graceful=has_left)
             case None if section == "control":
                 what, _, who = name.partition("/")

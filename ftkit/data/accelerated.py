@@ -132,7 +132,8 @@ class _Stream:
     """Base class of `_Dispatch` and `_Shards`, which divide a sequential loader among the ranks."""
 
     def __init__(self, loader: Any, splits_batches: bool) -> None:
-        self._prepared, self._loader = loader, inner_loader(loader)
+        self._prepared = loader
+        self._loader = inner_loader(loader)
         self.splits_batches = splits_batches
 
 
@@ -147,7 +148,8 @@ class _Dispatch(_Stream):
         if world_size == 1:
             yield from batches
             return
-        per_step, head = 1 if self.splits_batches else world_size, None
+        per_step = 1 if self.splits_batches else world_size
+        head = None
         while step := [*islice(batches, per_step)]:
             if len(step) < per_step and self._loader.drop_last:
                 return
@@ -185,7 +187,8 @@ class _Shards(_Stream):
         self._world_size = 0
 
     def __call__(self, world_size: int) -> Iterator[Any]:
-        loader, datasets = self._loader, sys.modules.get("datasets")
+        loader = self._loader
+        datasets = sys.modules.get("datasets")
         dataset = loader.dataset
         if world_size == 1:
             return iterate(loader)
@@ -212,7 +215,8 @@ class _Shards(_Stream):
         dataset = self._loader.dataset
         if world_size != self._world_size:
             shards = [dataset.shard(num_shards=world_size, index=rank) for rank in range(world_size)]
-            self._loaders, self._world_size = [_like(self._loader, dataset=s) for s in shards], world_size
+            self._loaders = [_like(self._loader, dataset=s) for s in shards]
+            self._world_size = world_size
         for loader in self._loaders:
             loader.dataset.set_epoch(dataset.epoch)
         yield from in_turn(map(iterate, self._loaders))

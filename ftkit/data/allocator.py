@@ -86,7 +86,8 @@ class SampleAllocator:
         self._stream: Stream | None = None
         self.batch_size = self.takes = 0
         """How many samples a rank, and the whole replica, take for one batch."""
-        self._slot, self._ranks = 0, 1
+        self._slot = 0
+        self._ranks = 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
         """The batches that were drawn in the current inner step.
@@ -132,8 +133,10 @@ class SampleAllocator:
         if batch_size < 1:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
         check_group_rank(group_rank, group_world_size)
-        self._stream, self.batch_size = stream, batch_size
-        self._slot, self._ranks = group_rank, group_world_size
+        self._stream = stream
+        self.batch_size = batch_size
+        self._slot = group_rank
+        self._ranks = group_world_size
         self.takes = batch_size * group_world_size
         return self
 
@@ -166,7 +169,8 @@ class SampleAllocator:
     def reached(self) -> int:
         """How many samples this replica knows to be trained on. Only a round completes the data."""
         in_step = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
-        place, own = self.place, max(0, self.num_drawn - self._num_done - in_step)
+        place = self.place
+        own = max(0, self.num_drawn - self._num_done - in_step)
         averaged = place.num_trained + place.num_skipped
         return averaged + own - (own > 0 and averaged + own == self._known.total)
 
@@ -202,7 +206,8 @@ class SampleAllocator:
         self._mine = drawn.after
         self.num_drawn += num_positions(drawn.batch)
         if self._step_is_over:
-            self.draws, self._step_is_over = [], False
+            self.draws = []
+            self._step_is_over = False
         self.draws.append(drawn)
         return drawn
 
@@ -281,7 +286,8 @@ class SampleAllocator:
         self._take_over(allocated)
 
     def _take_over(self, allocated: Allocated) -> None:
-        self._known, allocation = allocated, allocated.allocation
+        self._known = allocated
+        allocation = allocated.allocation
         held = slice_spans(allocation.held.get(self._replica_id, ()), self.num_drawn - self._num_done)
         self._mine = StreamPosition(allocation.place.position, held)
 

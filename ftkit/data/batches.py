@@ -108,11 +108,14 @@ class Batches(LoaderProxy):
         registers: bool = True,
     ) -> None:
         self._is_rebuilt = is_rebuilt
-        self._manager, self._runtime, self._follow = manager, loader_interface(manager), follow
+        self._manager = manager
+        self._runtime = loader_interface(manager)
+        self._follow = follow
         self._passes = passes_of(manager)
         self._name = name
         self._restarts = restarts
-        self._epoch_of, self._on_iter = epoch_of, on_iter
+        self._epoch_of = epoch_of
+        self._on_iter = on_iter
         self._is_plain = is_plain
         if not is_plain:
             self._passes.note_framework()
@@ -293,7 +296,8 @@ class Batches(LoaderProxy):
     def carry_over(self) -> None:
         """Let the next loop begin with the batches of a failed step that had drawn the end of this one."""
         if self._loop is not None and self._place.loop <= self._loop < self._ledger.reached.loop:
-            self._next_loop, self._loop = self._loop + 1, None
+            self._next_loop = self._loop + 1
+            self._loop = None
 
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
@@ -310,7 +314,8 @@ class Batches(LoaderProxy):
                 self._epochs.restart(self._place.loop + 1)
 
     def _draw(self, epoch: Epoch, start: Place, owners: list[tuple[str, int]], total: int | None) -> Any:
-        count, me = len(owners), self._manager.replica_id
+        count = len(owners)
+        me = self._manager.replica_id
         spans, within = start.within.take(count, total)
         positions = [at for span in spans for at in range(*span)]
         after = start.drawn(within).wrapped(total, self._planned)
@@ -320,7 +325,8 @@ class Batches(LoaderProxy):
                 lag=after.lag - 1,
                 skipped_before=after.num_skipped + (within.left(total) or 0),
             )
-        is_shared, takers = self._epochs.source.is_shared, self._runtime.takers()
+        is_shared = self._epochs.source.is_shared
+        takers = self._runtime.takers()
 
         def label(share: int) -> str:
             position = positions[share if is_shared else 0]
@@ -367,7 +373,8 @@ class Batches(LoaderProxy):
     def _draw_from(self, lanes: LanedSource) -> Any:
         """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
         start = self._ledger.head
-        owners, takers = self._feed.owners(is_moved=False), self._feed.owners()
+        owners = self._feed.owners(is_moved=False)
+        takers = self._feed.owners()
         if self._planner:  # A lane stays with one rank, because a move takes a replay.
             takers = self._planner.takers(takers, 0)
         with self._runtime.spend(Use.DATA):

@@ -89,17 +89,18 @@ class Counters:
         return found
 
     def _set(self, values: Values) -> None:
-        for key, own in self._get().items() if values else ():
-            label, _, name = key.rpartition(".")
-            value = values.get(key, own)
-            if value == own or type(value) is not type(own):
-                continue
-            if key in self._of_helpers:
-                self._of_helpers[key].load_state_dict(values[key])
-            elif isinstance(value, int):
-                object.__setattr__(self._owners[label], name, value + self._offsets.get(key, 0))
-            else:
-                RandomGenerator(getattr(self._owners[label], name)).load_state_dict(values[key])
+        if values:
+            for key, own in self._get().items():
+                label, _, name = key.rpartition(".")
+                value = values.get(key, own)
+                if value == own or type(value) is not type(own):
+                    continue
+                if key in self._of_helpers:
+                    self._of_helpers[key].load_state_dict(values[key])
+                elif isinstance(value, int):
+                    object.__setattr__(self._owners[label], name, value + self._offsets.get(key, 0))
+                else:
+                    RandomGenerator(getattr(self._owners[label], name)).load_state_dict(values[key])
 
     def _replicated(self, values: Values) -> Values:
         known = self._counters | self._of_libraries | self._drawing
@@ -113,7 +114,8 @@ class Counters:
         """Restore the values with which the job has begun an epoch, or record them."""
         self._set(self._replicated(self._starts.get(epoch, {})))
         self._starts[epoch] = self._get()
-        self._received, self._own = set(), {}
+        self._received = set()
+        self._own = {}
 
     @contextmanager
     def opening(self, epoch: int) -> Iterator[None]:

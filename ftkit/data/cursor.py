@@ -30,7 +30,8 @@ _SAME_SAMPLES = AboutResult(
     "warning off (docs/sharding.md#several-ranks-and-an-unsharded-model)"
 )
 
-_SEVERAL, _ONE = 1, 2
+_SEVERAL = 1
+_ONE = 2
 """The two ways in which a script can draw batches: several per step, or only one.
 
 `Cursor._habit` holds one of these values.
@@ -95,10 +96,8 @@ class Cursor(Feed):
                 "pass either global_batch_size or accumulate, not both; global_batch_size already "
                 "determines the number of batches in a step"
             )
-        self._by_copies, group_world_size = (
-            group_world_size is None,
-            1 if group_world_size is None else group_world_size,
-        )
+        self._by_copies = group_world_size is None
+        group_world_size = 1 if group_world_size is None else group_world_size
         check_group_rank(group_rank, group_world_size)
         self.stream = stream
         self.batch_size = batch_size
@@ -190,7 +189,8 @@ class Cursor(Feed):
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
         """Return the place of the latest draw, if the number of replicas decides when its loop ends."""
-        head, stream = self.ledger.head, self.stream
+        head = self.ledger.head
+        stream = self.stream
         length = stream.total if self._loop is None else stream.length
         if length is None or self._manager.settings.planned_epochs:
             return None
@@ -199,7 +199,8 @@ class Cursor(Feed):
         return Batch(head.index, planned, is_last, 0 if self._loop is None else later_epochs)
 
     def _describe_left(self) -> str:
-        place, length = self.ledger.place, self.stream.length
+        place = self.ledger.place
+        length = self.stream.length
         most = length if self._loop is not None else self.stream.total
         in_loop = place.index * self._planned_size
         left = (
@@ -286,7 +287,8 @@ class Cursor(Feed):
         self.draws.append(drawn)
         self._read_ahead.note_draw(self.name, ends=self._loop is not None or self.stream.total is not None)
         key = self._passes.step, len(self.draws)
-        share, indices = drawn.of_replica, self.stream.indices
+        share = drawn.of_replica
+        indices = self.stream.indices
         deal = Deal(0, takers, share, label=lambda i: f"dataset indices {indices(share(i))}")
         self.ledger.draw(start.drawn(drawn.after), deal)
         if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
@@ -335,7 +337,8 @@ class Cursor(Feed):
             self._forget_draws()
 
     def _forget_draws(self) -> None:
-        self.draws, self._handed = [], []
+        self.draws = []
+        self._handed = []
         self._voted = False
         self.ledger.put_back()
 
@@ -394,7 +397,8 @@ class Cursor(Feed):
         Two cases return a constant instead of a count. The result is `_ANY` if the step had no backward pass.
         It is `_ALL_AT_ONCE` if a single backward pass covered all of the step's several batches.
         """
-        missing, handed = len(self._without_pass()), len(self._handed)
+        missing = len(self._without_pass())
+        handed = len(self._handed)
         if 0 < missing >= handed - 1:
             return _ANY if missing == handed else _ALL_AT_ONCE
         return missing
@@ -494,9 +498,11 @@ class Cursor(Feed):
         takes, least, habit, known, *rest = reduced
         if not self._habit:
             self._warn_of_equal_samples()
-        self.takes, self._least = self._own, None
+        self.takes = self._own
+        self._least = None
         if self._runtime.shardings_differ():  # replica groups may have different numbers of ranks
-            self.takes, self._least = takes or self._own, least or None
+            self.takes = takes or self._own
+            self._least = least or None
         if habit:
             self._accumulates = habit == _SEVERAL
             if self._habit:  # otherwise this member has just joined
@@ -570,7 +576,8 @@ class Cursor(Feed):
             self._num_failed = 0
             self._note_habit()
         super().on_commit()
-        self._voted, self.lost = True, False
+        self._voted = True
+        self.lost = False
 
     def _note_habit(self) -> None:
         if self.draws:
@@ -580,6 +587,9 @@ class Cursor(Feed):
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
         if not self._runtime.counts:  # The peers must not adopt anything from it.
-            self._habit, self._together, self._num_failed = 0, _ANY, 0
+            self._habit = 0
+            self._together = _ANY
+            self._num_failed = 0
         super().on_abort()
-        self._voted, self.lost = True, False
+        self._voted = True
+        self.lost = False

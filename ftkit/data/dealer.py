@@ -48,7 +48,8 @@ class Dealer(Feed):
 
     def deal_to_groups(self) -> None:
         """Give all ranks of a group the same positions, because each reads them in its own share."""
-        self.rank, self.num_ranks = 0, 1
+        self.rank = 0
+        self.num_ranks = 1
 
     def owners(self, *, is_moved: bool = True) -> list[tuple[str, int]]:
         """Return the replica and the rank that take each batch of a draw, or that would without a repeat."""
@@ -166,7 +167,8 @@ class Dealer(Feed):
         """Advance past the batches of the committed step."""
         super().on_commit()
         self._asked.clear()
-        self._num_failed, self._failed_deals = 0, []
+        self._num_failed = 0
+        self._failed_deals = []
         self.has_committed = True
 
     def on_abort(self) -> None:
@@ -179,7 +181,8 @@ class Dealer(Feed):
     def on_quorum(self) -> None:
         """Agree on how many ranks each replica has, and on which batches are skipped."""
         super().on_quorum()
-        highest, own = self._runtime.highest, self.num_ranks
+        highest = self._runtime.highest
+        own = self.num_ranks
         self._ranks = {}
         if self._runtime.shardings_differ():
             me = self._manager.replica_id
@@ -193,12 +196,14 @@ class Dealer(Feed):
         than the others, so the positions never match. All replicas skip to the lowest position that any of
         them reached.
         """
-        highest, place = self._runtime.highest, self.ledger.place
+        highest = self._runtime.highest
+        place = self.ledger.place
         if not highest(int(self._num_failed >= TRIES)):
             return
         has_failed = self._num_failed > 0
         reached = self.ledger.reached.within.position if self.ledger.reached.epoch == place.epoch else _FAR
-        far, near = highest(reached * has_failed), _FAR - highest((_FAR - reached) * has_failed)
+        far = highest(reached * has_failed)
+        near = _FAR - highest((_FAR - reached) * has_failed)
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
             shares = [(deal, i) for deal in self._failed_deals for i in range(len(deal.takers))]

@@ -126,7 +126,8 @@ class Epochs(Feature):
             self._shares.compare_lengths(loader)
 
     def _use(self, loader: Any) -> None:
-        split, planned = None, self._planned_size()
+        split = None
+        planned = self._planned_size()
         laned = laned_loader(loader)
         kind = PlannedLanes if self._planner else LanedSource
         self.lanes = None if laned is None else kind(laned, self._dealer.exchange, self._replay, planned)
@@ -167,7 +168,8 @@ class Epochs(Feature):
 
     def _follow_parts(self, loader: Any) -> None:
         """Find the parts of the loader that determine its order."""
-        parts, is_shared = sharding.samplers_of(loader), self.source.is_shared
+        parts = sharding.samplers_of(loader)
+        is_shared = self.source.is_shared
         restored: tuple[str, ...] = ()  # These attributes are in the source's own state.
         is_stream = isinstance(self.source, StreamedSource) and not self.lanes
         if isinstance(self.source, IndexedSource) and is_shared:
@@ -234,10 +236,12 @@ class Epochs(Feature):
 
     def describe_left(self, planned: int) -> str:
         """Describe the data that loops of `planned` draws have left in the queue, if there is any."""
-        place, world_size = self._ledger.place, self._batches_per_step()
+        place = self._ledger.place
+        world_size = self._batches_per_step()
         total = self._total or planned * world_size
         done = place.within.position - num_positions(place.within.holes)
-        left, size = place.lag * total + place.index * world_size - done, batch_size_of(self.loader)
+        left = place.lag * total + place.index * world_size - done
+        size = batch_size_of(self.loader)
         if left <= 0:
             return ""
         return f"up to {left * size} samples ({left} batches)" if size else f"the samples of {left} batches"
@@ -334,7 +338,8 @@ class Epochs(Feature):
 
     def _epoch(self, place: Place) -> Epoch:
         """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
-        number, is_committed = place.epoch, place.epoch == self._ledger.place.epoch
+        number = place.epoch
+        is_committed = place.epoch == self._ledger.place.epoch
         first = self._ledger.place.first_needed if is_committed else 0
         if number in self._open and self._open[number].seek(first):
             return self._open[number]
@@ -493,7 +498,8 @@ class Epochs(Feature):
 
     def _close_finished(self) -> None:
         """Close the epochs before the ledger's place, except the one to which an undone iteration returns."""
-        current, first = self._ledger.place.epoch, (self._ledger.start or self._ledger.place).epoch
+        current = self._ledger.place.epoch
+        first = (self._ledger.start or self._ledger.place).epoch
         for number in [one for one in self._begun.keys() | self._open.keys() if first != one < current]:
             self._begun.pop(number, None)
             if number in self._open:
@@ -525,7 +531,8 @@ class Epochs(Feature):
     def look(self) -> Iterator[Any]:
         """Yield the wrapped loader's own batches, without a step and without changing any random state."""
         loader = inner_loader(self.loader)
-        randomness, batches = Randomness([loader, *sharding.samplers_of(loader)]), self.evaluate()
+        randomness = Randomness([loader, *sharding.samplers_of(loader)])
+        batches = self.evaluate()
         states = randomness.get()
         self._next_unseen = (self._next_unseen or self._first_epoch) + 1
         while True:
@@ -585,7 +592,8 @@ class Epochs(Feature):
             ):
                 # The job began with a sampler without a length, and keeps that order.
                 self.source = StreamedSource(self.loader, self._replay, lambda _: iterate(self.loader), 1)
-            theirs, own = state["order"], self.source.state_dict()
+            theirs = state["order"]
+            own = self.source.state_dict()
             # This replica may have shuffled an epoch before its peers did.
             if theirs != own and (
                 not self._ledger.place.within.position or theirs.get("starts") != own.get("starts")

@@ -65,7 +65,8 @@ class Allocation:
         place = StreamPosition(self.place.position, self.place.holes, num_skipped).without(gone)
         held = {name: slice_spans(self.held.get(name, ()), r.done) for name, r in reports.items()}
         missing = {name: max(0, r.wants - num_positions(held[name])) for name, r in reports.items()}
-        left, wanted = place.left(total), sum(missing.values())
+        left = place.left(total)
+        wanted = sum(missing.values())
         batch = max(report.batch for report in reports.values())
         if left is not None and wanted > 0 and left < wanted + batch:
             # Near the end each member gets its share in whole batches, and the last gets the remainder.

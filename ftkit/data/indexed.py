@@ -46,7 +46,8 @@ class IndexedEpoch:
         self.total = order.total
         self.declared = declared
         """The number of batches according to the loader's `len()`."""
-        self.length, self.seek = order.length, order.seek
+        self.length = order.length
+        self.seek = order.seek
         self.fingerprint: Fingerprint = {}
         for position in range(BATCHES)[: order.length(BATCHES)]:
             indices = order.indices(position)
@@ -99,7 +100,8 @@ class IndexedSource:
 
     def __init__(self, loader: Any, replay: Replay, *, is_plain: bool = False) -> None:
         """`is_plain` has the same meaning as in `Batches`."""
-        self._loader, self._is_plain = inner_loader(loader), is_plain
+        self._loader = inner_loader(loader)
+        self._is_plain = is_plain
         self._sharder = sharding.sharder_of(self._loader)
         self.is_shared = is_plain or self._sharder is not None
         """Whether all replicas take their batches from one common sequence.
@@ -232,14 +234,16 @@ class IndexedSource:
         self._is_first = False
 
     def _list_batches(self, epoch: int, world_size: int) -> IndexedEpoch:
-        loader, sharder = self._loader, self._sharder
+        loader = self._loader
+        sharder = self._sharder
         outer = getattr(loader, sharding.index_attribute(loader))
         if self._released is not None:
             listed = self._released_batches(epoch, self._released)
             return IndexedEpoch(self, BatchOrder(len(listed), listed.__getitem__), None)
         if ranks.is_strided(outer, sharder):
             return IndexedEpoch(self, BatchOrder(*ranks.strided(outer, sharder, world_size)), None)
-        randomness, size = self._randomness(), batch_size_of(loader) or _USUAL_BATCH_SIZE
+        randomness = self._randomness()
+        size = batch_size_of(loader) or _USUAL_BATCH_SIZE
         declared = length_of(loader) if sharder is None else self.num_steps(world_size) * world_size
         if sharder is None:
             batches = iter(outer)
@@ -336,7 +340,8 @@ class IndexedSource:
         epoch, offset = divmod(place.position, stream.length)
         if place.holes and not offset:
             epoch -= 1
-        self._released, self.is_shared = {**state, "epoch": epoch}, True
+        self._released = {**state, "epoch": epoch}
+        self.is_shared = True
         return epoch
 
     def _released_batches(self, epoch: int, state: dict[str, Any]) -> list[list[int]]:

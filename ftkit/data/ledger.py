@@ -207,7 +207,8 @@ class Ledger:
             self.proposed |= self._passed
             for undo in reversed(self._undo):
                 undo()
-        self.start, self._passed = None, set()
+        self.start = None
+        self._passed = set()
         self._undo = []
 
     def move_to(self, place: Place) -> None:

@@ -250,7 +250,8 @@ class DataLoader:
             )
         self._has_declared_ranks = group_world_size is not None
         if mesh is not None:
-            group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
+            group_rank = mesh.get_local_rank()
+            group_world_size = mesh.size()
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._part: Part | None = None
@@ -338,7 +339,8 @@ class DataLoader:
         With `accumulate` or `global_batch_size`, the result is a `MicroBatches` object with all batches of
         the step.
         """
-        cursor, loops = self._cursor, loops_of(self._manager)
+        cursor = self._cursor
+        loops = loops_of(self._manager)
         if (
             self._may_be_endless
             and self._reached >= self._stream.length
@@ -363,7 +365,8 @@ class DataLoader:
     def _begin(self) -> None:
         """Check that the group's ranks have common data, and say how it is divided."""
         self._has_begun = True
-        manager, cursor = self._manager, self._cursor
+        manager = self._manager
+        cursor = self._cursor
         ranks = cursor.takers_per_group if isinstance(cursor, Cursor) else self._runtime.copies
         if 1 < ranks == manager.settings.group_world_size and not self._has_declared_ranks:
             self._refuse_shares(in_group=True)

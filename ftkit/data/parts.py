@@ -102,11 +102,13 @@ class Parts:
 
     def run(self) -> Iterator[PlannedPart]:
         """Yield the parts. Afterwards the gradients have grown by the mean over the planned ranks."""
-        passes, parameters = self._passes, self._parameters()
+        passes = self._passes
+        parameters = self._parameters()
         passes.planned.refuse_in_part("another `ftkit.parts`")
         loader_interface(self._manager).start_step()
-        for replica in passes.replicas if passes.planned.may_lack else ():
-            replica.before_parts()
+        if passes.planned.may_lack:
+            for replica in passes.replicas:
+                replica.before_parts()
         _scale(parameters, 1 / self.share)
         for part in self.members:
             with ExitStack() as stack:
@@ -130,14 +132,17 @@ class Parts:
         self, part: PlannedPart, parameters: Sequence[torch.Tensor], stack: ExitStack
     ) -> PartWatch | None:
         """Prepare for one part until `stack` is closed, and return its watch if it needs one."""
-        passes, is_own = self._passes, part is self.members[-1]
+        passes = self._passes
+        is_own = part is self.members[-1]
         stack.enter_context(seeded(part.key, self._generators, part.reached))
         stack.enter_context(passes.part(is_last=is_own, is_filler=part.is_filler))
-        for replica in passes.replicas if part.is_filler or not is_own else ():
-            stack.enter_context(replica.unchanged())
-        for parameter in parameters if part.is_filler else ():
-            if parameter.requires_grad:  # The loss may use a parameter without going through the model.
-                stack.callback(parameter.register_hook(torch.zeros_like).remove)  # type: ignore[no-untyped-call]
+        if part.is_filler or not is_own:
+            for replica in passes.replicas:
+                stack.enter_context(replica.unchanged())
+        if part.is_filler:
+            for parameter in parameters:
+                if parameter.requires_grad:  # The loss may use a parameter without going through the model.
+                    stack.callback(parameter.register_hook(torch.zeros_like).remove)  # type: ignore[no-untyped-call]
         if not passes.planned.may_lack:
             return None
         watch = PartWatch(parameters, is_thorough=self._is_thorough)
@@ -146,9 +151,10 @@ class Parts:
 
 
 def _scale(parameters: Sequence[torch.Tensor], factor: float) -> None:
-    for parameter in parameters if factor != 1 else ():
-        if parameter.grad is not None:
-            parameter.grad.detach().mul_(factor)
+    if factor != 1:
+        for parameter in parameters:
+            if parameter.grad is not None:
+                parameter.grad.detach().mul_(factor)
 
 
 def parts(batch: T) -> Iterator[T]:

@@ -97,7 +97,8 @@ class Planner:
 
     def takers(self, owners: Sequence[Owner], draw: int) -> list[Owner]:
         """Return the present rank that takes each slot of a draw."""
-        replicas, ranks = self._manager.planned_replicas(), self._dealer.num_ranks
+        replicas = self._manager.planned_replicas()
+        ranks = self._dealer.num_ranks
         if self._dealer.has_unequal_groups or len(owners) > replicas * ranks:
             raise ConfigError(f"planned_batch needs at most {replicas} replicas, with equally many ranks")
         present = len(owners) // ranks
@@ -117,7 +118,8 @@ class Planner:
         own = {slot: positions[slot % len(positions)] for slot, taker in enumerate(takers) if taker == me}
         if not isinstance(epoch, IndexedEpoch):
             return {slot: epoch.get(position, 1) for slot, position in own.items()}
-        index, present = min(own), len(set(takers))
+        index = min(own)
+        present = len(set(takers))
 
         def is_next(position: int) -> bool:
             draws, slot = divmod(position - positions[0], len(takers))
@@ -139,7 +141,8 @@ class Planner:
         This also seeds the global generators for the code around the parts. All ranks then draw the same
         numbers there, unless the script may train without `ftkit.parts`, and needs those of its own batch.
         """
-        place, planned = (start.epoch, start.within.position), self._passes.planned
+        place = (start.epoch, start.within.position)
+        planned = self._passes.planned
         members = [
             PlannedPart(batches[at], self._batch_key(*place, at), at in idle) for at in sorted(batches)[::-1]
         ]

@@ -133,7 +133,8 @@ class Prefetcher:
         If that batch is not the next one in flight, `plan` must return a new plan that begins with it.
         `seeds` returns the state of the generator from which new workers get their seeds.
         """
-        requests, num_stale = self._requests, 0
+        requests = self._requests
+        num_stale = 0
         if not requests.in_flight or requests.in_flight[0] != key:
             if requests.is_exhausted:
                 self._stop()

@@ -43,7 +43,8 @@ def strided(outer: Any, sharder: Any, world_size: int) -> tuple[int, Callable[[i
     with as_rank(sharder, 0, 1):
         order = array("I" if len(samples) < 2**32 else "Q", DistributedSampler.__iter__(sharder))
     with as_rank(sharder, 0, world_size):
-        total, padded = len(outer) * world_size, len(sharder) * world_size
+        total = len(outer) * world_size
+        padded = len(sharder) * world_size
     per_step = world_size * (1 if outer is sharder else outer.batch_size)
 
     def indices(position: int) -> Any:
@@ -78,7 +79,9 @@ def of_batch_shard(shard: Any, world_size: int) -> Iterator[Any]:
     The shard hands out full steps as they come. It runs itself only for an incomplete last step, which it may
     pad with samples of the first step.
     """
-    batches, size, splits = iter(shard.batch_sampler), shard.batch_size, shard.split_batches
+    batches = iter(shard.batch_sampler)
+    size = shard.batch_size
+    splits = shard.split_batches
     per_step = 1 if splits else world_size
     head: list[Any] = []
     tail: deque[list[Any]] = deque(maxlen=2)
@@ -88,14 +91,16 @@ def of_batch_shard(shard: Any, world_size: int) -> Iterator[Any]:
         if head:
             tail.append(step)
         else:
-            head, begins_full = step, is_full
+            head = step
+            begins_full = is_full
         if is_full:
             each = size // world_size if splits else 0
             yield from (step[0][r * each : (r + 1) * each] for r in range(world_size)) if splits else step
     if is_full:
         return
     num_done = begins_full + sum(size is None or len(step[-1]) == size for step in [*tail][:-1])
-    ends, ranks = _Recorded(chain(head, *tail), size), []
+    ends = _Recorded(chain(head, *tail), size)
+    ranks = []
     for rank in range(world_size):
         with patched(shard, batch_sampler=ends), as_rank(shard, rank, world_size):
             ranks.append([*shard][num_done:])
@@ -110,15 +115,19 @@ def of_each_rank(
     The first `limit` batches of each rank are listed at once, so that a finite sampler frees its shuffle
     before it runs for the next rank.
     """
-    target, recorded = sharder, dict[str, object]()
+    target = sharder
+    recorded = dict[str, object]()
     if is_batch_shard(sharder):
         recorded = {"batch_sampler": _Recorded(sharder.batch_sampler, sharder.batch_size)}
     elif (wrapped := wrapped_sampler(sharder)) is not None:
-        target, recorded = sharder.dataset, {WRAPPED_SAMPLER: [*wrapped]}
+        target = sharder.dataset
+        recorded = {WRAPPED_SAMPLER: [*wrapped]}
     counters = {name: vars(sharder)[name] for name in ("epoch", "seed") if name in vars(sharder)}
 
     def read(rank: int, states: States) -> Iterator[Any]:
-        batches, number, own = None, limit, counters
+        batches = None
+        number = limit
+        own = counters
         while True:
             with randomness.using(states), patched(target, **recorded), patched(sharder, **own):
                 with as_rank(sharder, rank, world_size):

@@ -57,9 +57,10 @@ def sharder_of(loader: Any) -> Any:
 
     It is torch's `DistributedSampler` or Accelerate's `BatchSamplerShard`.
     """
-    for sampler in samplers_of(loader) if has_indices(loader) else ():
-        if isinstance(sampler, DistributedSampler) or is_batch_shard(sampler):
-            return sampler
+    if has_indices(loader):
+        for sampler in samplers_of(loader):
+            if isinstance(sampler, DistributedSampler) or is_batch_shard(sampler):
+                return sampler
     return None
 
 

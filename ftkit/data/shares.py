@@ -100,7 +100,8 @@ class Shares:
 
     def load(self, state: dict[str, Any], own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return a received state as this rank must load it. `own` returns this rank's present state."""
-        division, states = self._division, state.get("shares", [])
+        division = self._division
+        states = state.get("shares", [])
         division.adopt(is_common=bool(state.get("is_common")), has_shares=bool(states))
         if not (states or division.has_shares):
             return state

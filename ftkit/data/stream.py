@@ -48,7 +48,8 @@ def slice_spans(spans: Iterable[Span], first: int, last: int | None = None) -> t
     For example, `slice_spans([(0, 3), (10, 13)], 2, 4)` selects 2 and 10, and returns `((2, 3), (10, 11))`.
     `last=None` slices to the end.
     """
-    found, offset = [], 0
+    found = []
+    offset = 0
     for start, stop in spans:
         low = max(start, start + first - offset)
         high = stop if last is None else min(stop, start + last - offset)

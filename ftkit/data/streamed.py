@@ -106,7 +106,8 @@ class StreamedEpoch:
                 try:
                     batch = next(self._iterator)
                 except StopIteration:
-                    self.total, self._iterator = self._num_read, None
+                    self.total = self._num_read
+                    self._iterator = None
                     break
                 self.last = dict(batch) if type(batch) is dict else batch  # A script may pop its keys.
                 if self._states is not None:
@@ -161,7 +162,8 @@ class StreamedSource:
 
     def __init__(self, loader: Any, replay: Replay, split: Split | None, world_size: int) -> None:
         self._replay = replay
-        self._loader, self._split = inner_loader(loader), split
+        self._loader = inner_loader(loader)
+        self._split = split
         self.is_shared = self.follows_first = split is not None
         self.world_size = world_size
         self._now: States = {}
@@ -220,7 +222,8 @@ class StreamedSource:
 
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
         """Begin reading an epoch. If peers have already begun the epoch, reproduce their order."""
-        split, copies = self._split, may_reuse_buffers(self._loader)
+        split = self._split
+        copies = may_reuse_buffers(self._loader)
         if self._library == "litdata" and epoch != self._next_epoch:
             setattr(self._loader, KEPT_ITERATOR, None)  # Persistent workers count the epochs themselves.
         if epoch != self._next_epoch and sharding.has_indices(self._loader) and own_iterators(self._loader):
@@ -267,9 +270,10 @@ class StreamedSource:
         randomness = Randomness(owners)
         with randomness.using(randomness.get()) if self.is_shared else nullcontext(), ExitStack() as stack:
             # A wrapper's thread may keep drawing numbers after its iteration is dropped.
-            for owner in owners if self.is_shared else ():
-                if isinstance(owner, RandomSampler) and owner.generator is not None:
-                    stack.enter_context(patched(owner, generator=owner.generator.clone_state()))
+            if self.is_shared:
+                for owner in owners:
+                    if isinstance(owner, RandomSampler) and owner.generator is not None:
+                        stack.enter_context(patched(owner, generator=owner.generator.clone_state()))
             if not isinstance(self._loader, Iterator):
                 next(iterate(self._loader), None)
 

@@ -28,7 +28,8 @@ def undivide(stream: Any) -> None:
         if hasattr(part, "distributed_env"):
             part.distributed_env = type(part.distributed_env)(world_size=1, global_rank=0, num_nodes=1)
         elif hasattr(part, "_global_rank"):  # This is litdata's mixture.
-            part._global_rank, part._world_size = 0, 1
+            part._global_rank = 0
+            part._world_size = 1
         elif hasattr(part, "next_epoch"):  # The ranks of a node still share Mosaic's cache.
             world = part._parallel_rank_world
             part._parallel_rank_world = world.replicate(world.num_ranks)

@@ -206,7 +206,8 @@ class EtcdChannel:
         self._lock = threading.Lock()
         self._client: Any = None
         self._token = ""
-        self._user, self._password = settings.user, settings.password
+        self._user = settings.user
+        self._password = settings.password
         self._embedded_token: str | None = None
         self._turn = 0
         """The index of the endpoint that is in use, or that the next connection tries first."""
@@ -242,7 +243,8 @@ class EtcdChannel:
         """Close the channel; calls in flight end with an error."""
         with self._lock:
             self._closed = True
-            client, self._client = self._client, None
+            client = self._client
+            self._client = None
         self._dialer.close()
         if client is not None:
             client.close()
@@ -355,7 +357,9 @@ class EtcdChannel:
             with self._lock:
                 if self._closed:
                     raise EtcdUnavailable(f"the connection to etcd at {self.where} is closed")
-                client, token, known_error = self._client, self._token, self._dial_error
+                client = self._client
+                token = self._token
+                known_error = self._dial_error
             if client is not None:
                 break
             with self._dialing:
@@ -417,9 +421,11 @@ class EtcdChannel:
         The request is a login if a user is configured, and gRPC's standard health check otherwise.
         """
         if self._user:
-            ask, request = rpc.AuthStub(client.channel).Authenticate, self._login()
+            ask = rpc.AuthStub(client.channel).Authenticate
+            request = self._login()
         else:
-            ask, request = client.channel.unary_unary("/grpc.health.v1.Health/Check"), b""
+            ask = client.channel.unary_unary("/grpc.health.v1.Health/Check")
+            request = b""
         return ask.future(request, timeout=max(CONNECT_S, self.settings.timeout_s), metadata=_HAS_LEADER)
 
     def _login(self) -> Any:
@@ -437,7 +443,8 @@ class EtcdChannel:
         if self.settings.tls:
             paths["ca_cert"] = self.settings.ca_cert or system_ca()
             if self.settings.cert:
-                paths["cert_cert"], paths["cert_key"] = self.settings.cert, self.settings.key
+                paths["cert_cert"] = self.settings.cert
+                paths["cert_key"] = self.settings.key
         try:
             return _Client(host=host, port=port, grpc_options=options, **paths)
         except OSError as error:
@@ -447,7 +454,8 @@ class EtcdChannel:
 
     def _authenticate(self, client: Any) -> str:
         """Log in to etcd with the configured user name and password, and return the login token."""
-        ask, timeout_s = rpc.AuthStub(client.channel).Authenticate, self.settings.timeout_s
+        ask = rpc.AuthStub(client.channel).Authenticate
+        timeout_s = self.settings.timeout_s
         try:
             token = str(self._answer(client, lambda: ask(self._login(), timeout=timeout_s)).token)
         except EtcdError as error:

@@ -54,7 +54,9 @@ class Dialer:
     def __init__(
         self, connect: Callable[[str], Any], greet: Callable[[Any], Any], is_unusable: Callable[[Any], bool]
     ) -> None:
-        self._connect, self._greet, self._is_unusable = connect, greet, is_unusable
+        self._connect = connect
+        self._greet = greet
+        self._is_unusable = is_unusable
         self._wake = threading.Event()
         self._closed = False
 
@@ -97,7 +99,8 @@ class Dialer:
             # A server that has failed may only have been in the middle of an election.
             for attempt in attempts:
                 if attempt.greeting is None and now >= attempt.retry_at:
-                    attempt.greeting, attempt.greeted = self._greet(attempt.client), now
+                    attempt.greeting = self._greet(attempt.client)
+                    attempt.greeted = now
                     attempt.greeting.add_done_callback(lambda _: self._wake.set())
             self._wake.wait(_PAUSE_S / 2)
 

@@ -259,7 +259,8 @@ class EtcdServer:
         self._end(signal.SIGKILL)
 
     def _end(self, how: signal.Signals) -> None:
-        process, self.process = self.process, None
+        process = self.process
+        self.process = None
         if process is None:
             return
         if self._login:
@@ -368,7 +369,8 @@ class Embedded:
         return self
 
     def __exit__(self, *error: object) -> None:
-        users, self._users = self._users, None
+        users = self._users
+        self._users = None
         if users is None:
             return
         with self._locked(), users:
@@ -420,7 +422,8 @@ class Embedded:
         server = EtcdServer(data_dir=self.data_dir / "data", is_private=True)
         if known is not None and is_free(known.client_port) and is_free(known.peer_port):
             # Reuse the ports, so that clients of the previous server reach this one.
-            server.client_port, server.peer_port = known.client_port, known.peer_port
+            server.client_port = known.client_port
+            server.peer_port = known.peer_port
         if known is not None and server.data_dir.exists():
             # etcd refuses the data of a later release. ftkit 0.5.0 chose the newest, and did not record it.
             is_recorded = os.access(known.binary, os.X_OK)

@@ -12,7 +12,8 @@ class EtcdFolder:
     """The `Folder` of `ftkit.telemetry.event_log` in etcd. Reads are served from the last listing."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys) -> None:
-        self._etcd, self._prefix = etcd, keys.log
+        self._etcd = etcd
+        self._prefix = keys.log
         self._listed: dict[str, bytes] = {}
 
     def list(self, folder: str) -> dict[str, int | None]:

@@ -60,7 +60,8 @@ class LeaseKeeper:
         self._heard_since_boot = -math.inf
         self._etcd = etcd
         self._ttl_s = ttl_s
-        self._recent_s, self._recent_at = recent_s, -math.inf
+        self._recent_s = recent_s
+        self._recent_at = -math.inf
         self._longest_period_s = min(period_s, ttl_s / 3)
         self._round_trips: deque[float] = deque(maxlen=8)
         """The durations of the latest lease renewals, in seconds.
@@ -142,22 +143,27 @@ class LeaseKeeper:
     def _renew(self) -> None:
         if self._recent_s and time.monotonic() >= self._recent_at + _RECENT_PERIOD_S:
             self._renew_recent()
-        sent, since_boot = time.monotonic(), _since_boot()
+        sent = time.monotonic()
+        since_boot = _since_boot()
         if self.id and self._etcd.keep_alive(self.id, timeout_s=max(1.0, self._period_s)):
-            self.heard, self._heard_since_boot = sent, since_boot
+            self.heard = sent
+            self._heard_since_boot = since_boot
             self._round_trips.append(time.monotonic() - sent)
             return
         if self._closed.is_set():
             return
-        lost, self.id = self.id, 0
+        lost = self.id
+        self.id = 0
         if lost:
             logger.warning(
                 "the etcd lease was lost, so etcd has deleted this replica's registration; "
                 "requesting a new lease"
             )
-        sent, since_boot = time.monotonic(), _since_boot()
+        sent = time.monotonic()
+        since_boot = _since_boot()
         self.id = self._etcd.grant(self._ttl_s)
-        self.heard, self._heard_since_boot = sent, since_boot
+        self.heard = sent
+        self._heard_since_boot = since_boot
         if self._closed.is_set():
             self._etcd.revoke(self.id)
             return

@@ -20,7 +20,8 @@ from ftkit.etcd.client import Etcd, read_alarms
 
 DEFAULT_QUOTA = 2 << 30
 WARNING_FRACTION = 0.5
-CHECK_S, WATCH_S = 60.0, 5.0
+CHECK_S = 60.0
+WATCH_S = 5.0
 """The seconds between two checks by a keeper, and by a command that an operator is watching."""
 REMEDY = (
     "run `etcdctl compact <revision>` (see `etcdctl endpoint status -w json`) and `etcdctl defrag "
@@ -63,7 +64,8 @@ class Space:
         return self.fraction >= WARNING_FRACTION
 
     def __str__(self) -> str:
-        used, quota = self.size / 2**20, self.quota / 2**20
+        used = self.size / 2**20
+        quota = self.quota / 2**20
         return f"etcd's database uses {self.fraction:.0%} of its quota ({used:.1f} of {quota:.0f} MiB)"
 
     @property

@@ -28,7 +28,8 @@ from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
 
-_SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.02, 2.0
+_SHORTEST_PAUSE_S = 0.02
+_LONGEST_PAUSE_S = 2.0
 _SHORT_LIFE_S = 0.5
 """A watch connection that fails within this many seconds counts as a failed attempt to connect.
 
@@ -165,7 +166,8 @@ class Watch(Closing):
     def _run(self) -> None:
         pause_s = _SHORTEST_PAUSE_S
         while not self._closed.is_set():
-            began, before = time.monotonic(), self.revision
+            began = time.monotonic()
+            before = self.revision
             try:
                 self._session()
             except Compacted as error:
@@ -274,7 +276,8 @@ class Watch(Closing):
         finally:
             requests.put(None)
             with self._lock:
-                call, self._call = self._call, None
+                call = self._call
+                self._call = None
             if call is not None:
                 call.cancel()
         raise EtcdUnavailable("etcd closed the watch stream")

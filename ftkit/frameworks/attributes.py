@@ -34,7 +34,9 @@ class ChangedAttributes:
 
         It leaves out its arguments. `save` passes the `declared` objects, which carry their own state.
         """
-        self._owners, self._ignored, self._declared = owners, ignored, declared
+        self._owners = owners
+        self._ignored = ignored
+        self._declared = declared
         self._initial: dict[str, tuple[int, dict[str, Any]]] = {}
         """For each name, the object's id, which reveals a replacement, and its first `_summary`."""
 

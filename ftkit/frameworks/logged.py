@@ -1,3 +1,4 @@
 """The names of the metrics that ftkit adds to the training logs of Lightning and Transformers."""
 
-REPLICAS, GOODPUT = "ftkit/replicas", "ftkit/goodput"
+REPLICAS = "ftkit/replicas"
+GOODPUT = "ftkit/goodput"

@@ -39,7 +39,9 @@ class SharedMetric:
                     f"{type(metric).__name__} cannot be prepared, because its state {name!r} is no sum, "
                     "extreme or list; update it with the rows from ftkit.all_gather instead"
                 )
-        self._manager, self._metric, self._update_own = manager, metric, metric.update
+        self._manager = manager
+        self._metric = metric
+        self._update_own = metric.update
         metric.update = self._update
         metric.distributed_available_fn = bool  # `compute()` must not add up the ranks of this group again.
 

@@ -65,7 +65,8 @@ def decode(payload: bytes, device: torch.device) -> torch.Tensor:
     """Return the tensor that `encode` has serialized."""
     header, _, data = payload.partition(b"\n")
     name, *sizes = header.decode().split()
-    dtype, shape = getattr(torch, name), [int(size) for size in sizes]
+    dtype = getattr(torch, name)
+    shape = [int(size) for size in sizes]
     flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype)
     return flat.reshape(shape).to(device)
 

@@ -114,10 +114,12 @@ def place_of(manager: Manager) -> tuple[int, int]:
     `replica-2`.
     """
     if manager.quorum_id:
-        replica, number = adapter_interface(manager).participating_rank(), manager.num_participants()
+        replica = adapter_interface(manager).participating_rank()
+        number = manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
-        replica, number = int(digits[1]) if digits else 0, manager.planned_replicas()
+        replica = int(digits[1]) if digits else 0
+        number = manager.planned_replicas()
     ranks = manager.settings.group_world_size
     return replica * ranks + manager.settings.group_rank, number * ranks
 
@@ -142,7 +144,8 @@ class Prepared:
     """
 
     def __init__(self, manager: Manager | None = None, *, tensor_parallel: int = 1, **settings: Any) -> None:
-        self.manager, self.tensor_parallel = manager or Manager(**settings), tensor_parallel
+        self.manager = manager or Manager(**settings)
+        self.tensor_parallel = tensor_parallel
         self._loops = loops_of(self.manager)
         if manager is None:
             passes_of(self.manager).note_framework()
@@ -336,7 +339,8 @@ class _TrainingBatches:
         return [parts]
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
-        loops, batches = self._loops, self._batches
+        loops = self._loops
+        batches = self._batches
         if not batches.index or self._measured_in != loops.script.epoch:
             self._length, self._measured_in = length_of(batches), loops.script.epoch
         planned = self._length
@@ -504,7 +508,8 @@ class PreparedLoader(LoaderProxy):
             yield from self._evaluate()
             return
         self._has_evaluated = False
-        loops, script = self._loops, self._loops.script
+        loops = self._loops
+        script = self._loops.script
         if not self._prepared.read_ahead.admits_thread() and script.is_running:
             yield from self._batches.look()  # An error here would leave the training thread waiting.
             return
@@ -519,7 +524,8 @@ class PreparedLoader(LoaderProxy):
                 yield found.pop()
                 if number == self._cut_iteration:
                     raise ConfigError(_NESTED)
-                self._is_open, self._was_left = True, False
+                self._is_open = True
+                self._was_left = False
                 self._prepared.read_ahead.admits_thread()
                 found = loops.next_batch(self._source)
             self._batches.end_loop()
@@ -552,6 +558,7 @@ class PreparedLoader(LoaderProxy):
             self._cut_iteration = self._num_iterations
         if self._num_iterations:
             self._prepared.read_ahead.note_peek()
-        self._is_open, self._was_left = True, False
+        self._is_open = True
+        self._was_left = False
         self._num_iterations += 1
         return self._num_iterations

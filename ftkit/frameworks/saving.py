@@ -66,8 +66,9 @@ def staged(folder: Path, writer: str, *, together: bool) -> Iterator[Path]:
         together: whether the files are valid only as a set. `folder_to_load` then still finds the whole set
             after a crash between two moves. Only one replica at a time should pass True.
     """
-    for complete in _complete_in(folder) if together else ():
-        _move_files(complete, may_copy=True)  # otherwise it would later overwrite the new files
+    if together:
+        for complete in _complete_in(folder):
+            _move_files(complete, may_copy=True)  # otherwise it would later overwrite the new files
     prefix = f"{_STAGING}{quote(writer, safe='')}+"
     _delete_abandoned(folder, prefix)
     staging = folder / f"{prefix}{uuid.uuid4().hex}"
@@ -209,7 +210,8 @@ class LoadFailure:
         Raises:
             FtkitError: training would silently start over, perhaps from a partly loaded checkpoint.
         """
-        first, self._first = self._first, None
+        first = self._first
+        self._first = None
         if first is not None and step == 0:
             folder, error = first
             raise FtkitError(

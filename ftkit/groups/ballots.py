@@ -131,7 +131,8 @@ class BallotBox:
         Raise GroupError within `timeout_s` on failure. Raise Aborted at once if `abort` is called meanwhile.
         """
         assert not self.size, "a ballot box can be configured only once"
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         if size > 1:
             link = self._link = StoreLink(store)
             try:
@@ -156,7 +157,8 @@ class BallotBox:
             self._let_in(link, expected, deadline)
         if self.rank > 0:
             published = link.get(f"ballots/{(self.rank - 1) // FAN_OUT}")
-            token, address = published[:_TOKEN_BYTES], published[_TOKEN_BYTES:].decode()
+            token = published[:_TOKEN_BYTES]
+            address = published[_TOKEN_BYTES:].decode()
             hello = str(self.rank).encode()
             parent = net.connect(
                 *split_address(address), token, hello=hello, deadline=deadline, check=self._check
@@ -175,7 +177,8 @@ class BallotBox:
             expected.remove(int(hello))
             self._keep(server.take(peer), int(hello))
 
-        token, host = secrets.token_bytes(_TOKEN_BYTES), self._hostname or link.local_host
+        token = secrets.token_bytes(_TOKEN_BYTES)
+        host = self._hostname or link.local_host
         with closing(net.Server(token, host, joined=joined)) as server:
             link.set(f"ballots/{self.rank}", token + join_address(host, server.port).encode())
             while expected:
@@ -228,7 +231,8 @@ class BallotBox:
 
         entry = _ENTRY.pack(self.rank, len(payload)) + payload
         answer = self._vote(_BYTES, 0, _LENGTH.pack(len(entry)) + entry, join, timeout_s)
-        found, at = [b""] * self.size, _LENGTH.size
+        found = [b""] * self.size
+        at = _LENGTH.size
         while at < len(answer):
             rank, length = _ENTRY.unpack_from(answer, at)
             at += _ENTRY.size + length
@@ -270,15 +274,18 @@ class BallotBox:
         `reduced` is the number of all-reduces that a neighbor should have started. The result is True if a
         neighbor is already voting and has started fewer. Any thread may call this method between two votes.
         """
-        for sock in self._all() if self.configured else ():
-            with suppress(OSError):
-                found = sock.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-                if found[6:7] == _WAITS:  # Only the last notice counts; the others are from earlier votes.
-                    found = found[(len(found) // _HEAD.size - 1) * _HEAD.size :]
-                if len(found) >= _HEAD.size:
-                    number, _, _, theirs = _HEAD.unpack_from(found)
-                    if number == self._number + 1 and theirs < reduced:
-                        return True
+        if self.configured:
+            for sock in self._all():
+                with suppress(OSError):
+                    found = sock.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+                    if (
+                        found[6:7] == _WAITS
+                    ):  # Only the last notice counts; the others are from earlier votes.
+                        found = found[(len(found) // _HEAD.size - 1) * _HEAD.size :]
+                    if len(found) >= _HEAD.size:
+                        number, _, _, theirs = _HEAD.unpack_from(found)
+                        if number == self._number + 1 and theirs < reduced:
+                            return True
         return False
 
     def hung_up(self, wait_s: float = 0.0, bell: socket.socket | None = None) -> list[int]:
@@ -385,7 +392,8 @@ class BallotBox:
 
         The body has `size` bytes. If `size` is None, the body begins with its length.
         """
-        data, end = bytearray(), len(head) + (_LENGTH.size if size is None else size)
+        data = bytearray()
+        end = len(head) + (_LENGTH.size if size is None else size)
         while len(data) < end:
             data += self._receive(sock, end - len(data))
             while data[6:7] == _WAITS and len(data) >= len(head):

@@ -173,12 +173,14 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         with self._configuring:
             self._end_session("the process group is being reconfigured", gently=True)
-            leftovers, self._leftovers = self._leftovers, []
+            leftovers = self._leftovers
+            self._leftovers = []
             attempt = self._attempt_at(self._build, store, prefix, rank, size, timeout_s, leftovers)
             with self._quorum_lock, self._lock:
                 if self._closed:
                     raise GroupError("the process group is closed")
-                self._attempt, self._quorum = attempt, quorum
+                self._attempt = attempt
+                self._quorum = quorum
             try:
                 attempt.thread.start()
                 if quorum is not None:
@@ -191,7 +193,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
                     self._attempt = None
                     session = attempt.take()
                     if session is not None and attempt.given_up is None:
-                        self._session, session = session, None
+                        self._session = session
+                        session = None
                 if session is not None:
                     free_sessions([session])
                     del session
@@ -220,7 +223,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         with self._configuring:
             self._end_session("the process group is being reconfigured", gently=True)
             with self._lock:
-                leftovers, self._leftovers = self._leftovers, []
+                leftovers = self._leftovers
+                self._leftovers = []
                 self._session = None if self._closed else attempt.take()
                 is_adopted = self._session is not None
             free_sessions(leftovers)
@@ -286,7 +290,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
             self._closed = True
         self.abort("the process group is closed")
         with self._lock:
-            leftovers, self._leftovers = self._leftovers, []
+            leftovers = self._leftovers
+            self._leftovers = []
         # An abandoned operation blocks the freeing until its timeout, so do not wait for it here.
         freeing = free_sessions(leftovers)
         freeing.join(1.0)
@@ -349,7 +354,9 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
         self._quorum_lock = threading.Lock()
-        self._session, self._attempt, self._leftovers = None, None, []
+        self._session = None
+        self._attempt = None
+        self._leftovers = []
         self._absent = partial(
             GroupError, "the process group belongs to the parent process; call configure() in this process"
         )
@@ -435,7 +442,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         `input` is split in rank order, and rank r is sent `sent[r]` rows. `output` is filled in rank order,
         with `received[r]` rows from rank r.
         """
-        sizes, options = (list(received), list(sent)), dist.AllToAllOptions()
+        sizes = (list(received), list(sent))
+        options = dist.AllToAllOptions()
         return self.call_backend("alltoall_base", output, input, *sizes, options)
 
     def barrier(self) -> Work:

@@ -226,7 +226,8 @@ class NcclWork(Work):
                 self._has_ended = True
                 self._communicator.running.discard(self._token)
         except RuntimeError as error:
-            self._error, self._has_ended = str(error), True
+            self._error = str(error)
+            self._has_ended = True
         return self._has_ended
 
     def wait(self, timeout: object = None) -> bool:

@@ -12,7 +12,8 @@ import torch
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.halves import HalvedWork
 
-_MOST_RANKS, _MOST_BYTES = 8, 4096
+_MOST_RANKS = 8
+_MOST_BYTES = 4096
 """The maximum group size and tensor size for an all-reduce in one exchange.
 
 In such an all-reduce, each rank sends its whole tensor to every other rank. Above these limits, that is far
@@ -37,7 +38,8 @@ class _Buffers:
 
     def __init__(self, like: torch.Tensor, size: int) -> None:
         self.copies, received = (like.new_empty((size, *like.shape)) for _ in range(2))
-        self.sent, self.received = self.copies.view(torch.uint8), received.view(torch.uint8)
+        self.sent = self.copies.view(torch.uint8)
+        self.received = received.view(torch.uint8)
         self.rows = received.unbind()
 
 

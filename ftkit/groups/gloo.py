@@ -100,7 +100,8 @@ class _Device:
         left = [(d, unread) for d in self.connections() if (unread := sockets.shut_down(d)) is not None]
         worked_s = sockets.ran_s(self._loop) if left else 0.0
         if left != self._left:
-            self._left, self._left_at_s = left, worked_s
+            self._left = left
+            self._left_at_s = worked_s
         return not left or worked_s > self._left_at_s + _TRIED_S
 
     def hush(self) -> None:
@@ -149,7 +150,8 @@ def _make_device(hostname: str, interface: str) -> _Device:
         with _device_lock:
             if not sockets.supported():
                 return _Device(_create(hostname, interface), -1, None)
-            threads, before = sockets.threads(), sockets.socket_inodes()
+            threads = sockets.threads()
+            before = sockets.socket_inodes()
             torch_device = _create(hostname, interface)
             found = _new_listeners(before)
             loops = _new_loops(threads)
@@ -242,7 +244,8 @@ class _GlooSession(Session):
         # If the script has dropped the group, a collective's callback may hold the last reference. The
         # backend's destructor would then make gloo's thread join itself, which aborts the process.
         if self.backend is not None and sockets.is_gloo_thread():
-            last, self.backend = [self.backend], None
+            last = [self.backend]
+            self.backend = None
             TorchThread(last.clear, "ftkit-free-groups").start()
 
     def sever(self) -> bool:
@@ -361,7 +364,8 @@ def _wait_for_peers(attempt: Attempt) -> None:
     publishes their address, which this rank has read by now. A lost store is no failure, because its host may
     have left after all ranks had connected.
     """
-    link, ranks = attempt.link, range(attempt.size)
+    link = attempt.link
+    ranks = range(attempt.size)
     with suppress(GroupError, RuntimeError):
         link.set(f"connected/{attempt.rank}", b"")
         for rank in ranks:

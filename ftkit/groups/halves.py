@@ -28,7 +28,9 @@ class HalvedWork(Work):
         The subclass must launch the first collective and store its Work in `_inner`.
         """
         super().__init__()
-        self._group, self._session, self._tensor = group, group.session(), tensor
+        self._group = group
+        self._session = group.session()
+        self._tensor = tensor
         self._inner: Work
         self._turned = self._done = False
 
@@ -58,7 +60,8 @@ class HalvedWork(Work):
             with self._session.writing:
                 if not self._turned:  # Another waiting thread may have launched it already.
                     self._check()
-                    self._inner, self._turned = self._turn(), True
+                    self._inner = self._turn()
+                    self._turned = True
         if not self._done:
             wait()
             with self._session.writing:

@@ -67,7 +67,8 @@ class Headroom:
         torch's allocator would leave no gap between the checks, but could make the script run out of memory.
         `by_launches` means that another communicator is in use, so that only `look` may empty the cache.
         """
-        over, seen = threading.Event(), self._num_looks
+        over = threading.Event()
+        seen = self._num_looks
 
         def keep() -> None:
             while not over.wait(_LOOK_S) and is_needed() and not process_ends():

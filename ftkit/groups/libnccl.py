@@ -13,7 +13,8 @@ from typing import Any
 
 from ftkit.groups.torch_inside import TORCH_LIBRARY
 
-_SUCCESS, _IN_PROGRESS = 0, 7
+_SUCCESS = 0
+_IN_PROGRESS = 7
 
 
 @cache

@@ -131,7 +131,8 @@ class MixedShardingWork(HalvedWork):
         If `forth` is true, the shards are sent to the ranks that compute the sums. Otherwise, those ranks
         send the sums back.
         """
-        plane, numbers = self._table.plane, self._numbers
+        plane = self._table.plane
+        numbers = self._numbers
         adds = plane.rank in self._adders
         going: list[list[Piece]] = [[] for _ in range(plane.size)]
         coming: list[list[Piece]] = [[] for _ in range(plane.size)]

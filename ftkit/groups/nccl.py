@@ -117,9 +117,11 @@ class _NcclSession(Session):
         since = 0.0
         while not (process_ends() or self._communicator.abort_over.wait(min(_LOOK_S, self._timeout_s / 20))):
             self.prune()
-            pending, launching_since = tuple(self.pending), self._communicator.launching_since
+            pending = tuple(self.pending)
+            launching_since = self._communicator.launching_since
             if not pending or pending[0] is not first:
-                first, since = (pending[0] if pending else None), time.monotonic()
+                first = pending[0] if pending else None
+                since = time.monotonic()
             if launching_since is not None:  # Earlier collectives cannot be queried during a launch.
                 if time.monotonic() - launching_since > self._timeout_s:
                     self.failed(f"a peer did not connect within {self._timeout_s:g} s")

@@ -54,7 +54,9 @@ class SessionGroup:
     def __init__(self, group: ProcessGroup, store: str, session_id: str, rank: int) -> None:
         self._group = group
         group.configure(store, session_id, rank, 2, timeout_s=group.timeout_s)
-        self.rank, self.size, self.shutdown = lambda: rank, lambda: 2, group.close
+        self.rank = lambda: rank
+        self.size = lambda: 2
+        self.shutdown = group.close
 
     def broadcast_one(self, tensor: torch.Tensor, root: int) -> Work:
         """Copy the tensor of rank `root` to the other rank."""
@@ -113,7 +115,8 @@ class ParameterServer(ABC):
     @classmethod
     def new_session(cls, address: str) -> SessionGroup:
         """Connect to the server at the URL `address`, and return the group; raise GroupError on failure."""
-        group, url = cls.new_process_group(), urlsplit(address)
+        group = cls.new_process_group()
+        url = urlsplit(address)
         try:
             with closing(http.client.HTTPConnection(url.netloc, timeout=group.timeout_s)) as connection:
                 connection.request("GET", url.path, headers={"Authorization": _authorizations()[0]})

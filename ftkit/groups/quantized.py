@@ -120,8 +120,10 @@ class QuantizedWork(HalvedWork):
         self, group: ProcessGroup, tensor: torch.Tensor, codec: Codec, sent: torch.Tensor | None = None
     ) -> None:
         super().__init__(group, tensor)
-        self._codec, self._sent = codec, sent
-        self._rank, ranks = group.rank, group.size
+        self._codec = codec
+        self._sent = sent
+        self._rank = group.rank
+        ranks = group.size
         blocks = -(-tensor.numel() // codec.block)
         self._count = -(-blocks // ranks) * codec.block
         """The number of values that each rank sums.
@@ -150,7 +152,8 @@ class QuantizedWork(HalvedWork):
 
         The contributions of the ranks are added in rank order.
         """
-        total, part = self._parts[0], self._parts.new_empty(self._count)
+        total = self._parts[0]
+        part = self._parts.new_empty(self._count)
         self._codec.decode(self._theirs[0], total)
         for data in self._theirs[1:]:
             self._codec.decode(data, part)

@@ -102,7 +102,9 @@ class Attempt:
         group is discarded.
         """
         with self._lock:
-            session, self._session, self._is_taken = self._session, None, True
+            session = self._session
+            self._session = None
+            self._is_taken = True
             # The traceback refers to this attempt and all that it built, so a cycle would keep them alive.
             self.error = None
         return session
@@ -178,7 +180,10 @@ class Attempt:
             if self._is_taken:
                 return
             self.given_up = self.given_up or why
-            session, self._session, self._is_taken, self.error = self._session, None, True, None
+            session = self._session
+            self._session = None
+            self._is_taken = True
+            self.error = None
         if session is None:
             self.give_up(why)
         else:
@@ -238,7 +243,8 @@ class Attempt:
                 del session
         finally:
             # These closures refer to this attempt and to the device, so a cycle would keep both alive.
-            self.shut_down_parts, self.part_fds = _nothing, list
+            self.shut_down_parts = _nothing
+            self.part_fds = list
 
 
 def _nothing() -> None:

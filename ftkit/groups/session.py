@@ -203,7 +203,8 @@ class Session(ABC):
         self.released = True
         self.left_behind += [work for work in tuple(self.pending) if not work.is_completed()]
         self.pending.clear()
-        callbacks, self._on_release = self._on_release, {}
+        callbacks = self._on_release
+        self._on_release = {}
         for callback in callbacks.values():
             callback()
 

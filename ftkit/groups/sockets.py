@@ -283,7 +283,8 @@ class Hidden:
     def _in_child(self) -> None:
         # Take no locks: only the forking thread exists in the child, and another thread may have held any
         # lock.
-        references, self._owners = list(self._owners.values()), {}
+        references = list(self._owners.values())
+        self._owners = {}
         # Keep all owners alive until each one is reset, so that no owner frees another here.
         owners = [owner for owner in (reference() for reference in references) if owner is not None]
         null = -1

@@ -60,7 +60,8 @@ def _wait_for_gloo() -> None:
 
     A thread that waits for the GIL looks asleep, so it must not be runnable in several checks in a row.
     """
-    until, num_rests = time.monotonic() + _GLOO_WAIT_S, 0
+    until = time.monotonic() + _GLOO_WAIT_S
+    num_rests = 0
     while num_rests < 3 and time.monotonic() < until and (states := sockets.gloo_thread_states()):
         num_rests = num_rests + 1 if states == {"S"} else 0
         time.sleep(0.001)

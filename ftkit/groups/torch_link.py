@@ -39,7 +39,8 @@ class TorchStoreLink(StoreLink):
 
     def join(self, prefix: str, rank: int, size: int, deadline: float) -> None:
         """Connect to the store, and register this rank for the process group that `prefix` identifies."""
-        self._deadline, store = deadline, self._given
+        self._deadline = deadline
+        store = self._given
         if isinstance(store, str):
             timeout = timedelta(seconds=max(_POLL_S, deadline - time.monotonic()))
             store = TCPStore(*split_address(store), is_master=False, timeout=timeout)

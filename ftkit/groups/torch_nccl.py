@@ -81,7 +81,8 @@ class _Switch:
     def __init__(self, name: str, *, default: bytes, ours: bytes) -> None:
         """Store the variable's name, torch's `default` value, and the value that ftkit needs (`ours`)."""
         self._names = (name.encode(), name.removeprefix("TORCH_").encode())  # torch reads both names.
-        self._default, self._ours = default, ours
+        self._default = default
+        self._ours = ours
         self._entry = ctypes.create_string_buffer(name.encode() + b"=" + default)
         self._at = len(name) + 1
         leak(self._entry)
@@ -105,7 +106,8 @@ class _Switch:
         The old value is then restored, so that the user's own NCCL groups are not affected.
         """
         self.install()  # This does nothing unless the script has changed the variable since the setup.
-        before, self._entry[self._at] = self._entry[self._at], self._ours
+        before = self._entry[self._at]
+        self._entry[self._at] = self._ours
         try:
             yield
         finally:
@@ -159,7 +161,8 @@ def make_backend(store: Any, rank: int, size: int, device: torch.device, within_
         if newer is None:
             options._timeout = _NEVER
             return nccl(store, rank, size, options)
-        options._timeout, options.lazy_init = timedelta(seconds=within_s), True
+        options._timeout = timedelta(seconds=within_s)
+        options.lazy_init = True
         return nccl(store, rank, size, options, device)  # torch would guess the device from the rank.
 
 

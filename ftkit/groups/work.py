@@ -318,7 +318,8 @@ class FailedWork(Work):
     def __init__(self, error: GroupError) -> None:
         super().__init__()
         # An exception that is raised twice would keep its first traceback.
-        self._kind, self._why = type(error), str(error)
+        self._kind = type(error)
+        self._why = str(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Raise the error that prevented the collective from starting."""

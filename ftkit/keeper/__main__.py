@@ -61,7 +61,8 @@ def main() -> int:
 
 def _start_logging(settings: Settings) -> Origin:
     """Log to standard error in the format that the settings ask for."""
-    name, handler = settings.replica_id.replace("%", "%%"), logging.StreamHandler()
+    name = settings.replica_id.replace("%", "%%")
+    handler = logging.StreamHandler()
     handler.setFormatter(PlainFormatter(f"%(asctime)s keeper of {name}: %(levelname)s: %(message)s"))
     logging.basicConfig(level=settings.keeper_log, handlers=[handler])
     origin = Origin("keeper", settings.job, settings.replica_id)

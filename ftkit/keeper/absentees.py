@@ -35,7 +35,8 @@ class Absentees:
     """Probes the members for which the next quorum waits. Use it only on the keeper's event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, core: CoreDriver) -> None:
-        self._loop, self._core = loop, core
+        self._loop = loop
+        self._core = core
         self._is_running = False
         self._unheard: set[str] = set()
         """The members of the last probe that have neither asked for a quorum nor refused."""
@@ -50,7 +51,8 @@ class Absentees:
         # An address with a token belongs to a store of ftkit, which listens as long as its group lives.
         awaited = [record for record in self._core.member.awaited() if "#" in record.rendezvous]
         # The other proposers come first. The rest is shuffled, because tickets may arrive in the same order.
-        first, rest = awaited[: NUM_PROPOSERS - 1], awaited[NUM_PROPOSERS - 1 :]
+        first = awaited[: NUM_PROPOSERS - 1]
+        rest = awaited[NUM_PROPOSERS - 1 :]
         awaited = first + random.sample(rest, len(rest))
         # Each report replaces the last, so it must cover the members that have refused.
         awaited.sort(key=lambda record: record.replica_id not in refused)

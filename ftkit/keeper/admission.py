@@ -111,7 +111,8 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
             where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
             return f"{setting} is set {where}"
     for name in _AGREED:
-        mine, jobs = getattr(ours, name), getattr(theirs, name)
+        mine = getattr(ours, name)
+        jobs = getattr(theirs, name)
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
     if ours.token_sha256 != theirs.token_sha256:

@@ -209,7 +209,8 @@ class KeeperClient:
         """Close the connection. Unless `Goodbye` was sent first, the keeper treats this rank as dead."""
         self._closed.set()
         with self._lock:
-            connection, self._connection = self._connection, None
+            connection = self._connection
+            self._connection = None
         if connection is not None:
             connection.close()
         reader = self._reader
@@ -422,7 +423,8 @@ class KeeperClient:
         A keeper that seems dead may only be suspended. It could otherwise wake up and run next to its
         replacement.
         """
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             process.kill()
             process.wait()

@@ -120,7 +120,8 @@ class CoreDriver:
 
     def join(self, ready: ev.Ready, admission: Admission) -> None:
         """Check that this replica group may join the job, and then register it in etcd as a member."""
-        self._ready, self._admission = ready, admission
+        self._ready = ready
+        self._admission = admission
         if ready.experiment is not None:
             self._experiments = Experiments(self._etcd, self._keys, ready.experiment, self.lease)
             admission.require(self._experiments)
@@ -175,7 +176,8 @@ class CoreDriver:
             self._work(*events)
 
     def _join(self, admitted: Admitted) -> None:
-        is_new, self._admitted = self._admitted is None, admitted
+        is_new = self._admitted is None
+        self._admitted = admitted
         if is_new and self._ready is not None:
             self._work(self._ready)
             self.watcher.start()
@@ -261,7 +263,9 @@ class CoreDriver:
         This check runs before other events are handled, so that the state machine does not act on old data.
         Old data could let two sets of replicas train separately (invariant I3).
         """
-        heard, broken, now = self.lease.heard, self.watcher.broken_since, time.monotonic()
+        heard = self.lease.heard
+        broken = self.watcher.broken_since
+        now = time.monotonic()
         if self.member.record is None or heard == 0.0:
             return
         # A broken watch can hide a new quorum even while the lease is being renewed (I3).

@@ -33,6 +33,7 @@ class SpaceWarner:
         space = self._gauge.read()
         if not (space.size or space.alarms):
             return
-        before, self._level = self._level, _ALARM if space.alarms else int(space.fraction * 20)
+        before = self._level
+        self._level = _ALARM if space.alarms else int(space.fraction * 20)
         if (space.is_low or space.alarms) and self._level > before:
             logger.warning("%s", space.warning)

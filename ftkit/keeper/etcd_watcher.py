@@ -77,7 +77,8 @@ class EtcdWatcher:
 
     def close(self) -> None:
         """Close all watches without waiting for their threads."""
-        watches, self._watches = self._watches, {}
+        watches = self._watches
+        self._watches = {}
         for watch in watches.values():
             watch.close(wait=False)
 
@@ -184,7 +185,9 @@ class StalenessDetector:
         stood_still = now > self._checked + self._ttl_s
         self._checked = now
         if answer_age_s > self._ttl_s or stood_still:
-            was_stale, self.stale, self._refreshing = self.stale, True, False
+            was_stale = self.stale
+            self.stale = True
+            self._refreshing = False
             return None if was_stale else ev.Silence(True, stood_still)
         if self.stale and not self._refreshing:
             self._refreshing = True

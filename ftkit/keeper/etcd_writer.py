@@ -84,7 +84,8 @@ class EtcdWriter:
         self._keys = keys
         self._replica_id = replica_id
         self._incarnation = incarnation
-        self._member, self._ticket = keys.member_of(replica_id), keys.ticket_of(replica_id)
+        self._member = keys.member_of(replica_id)
+        self._ticket = keys.ticket_of(replica_id)
         self._lease = lease
         self._post = post
         self._changed = threading.Condition()
@@ -100,7 +101,8 @@ class EtcdWriter:
         self._ticket_revision = 0
         self._held_with = 0
         """The lease that this keeper had when it last tried to write its keys."""
-        self._proof_lease, self._proof_granted = 0, 0.0
+        self._proof_lease = 0
+        self._proof_granted = 0.0
         self._abort_seen: ev.Changed | None = None
         self._thread = threading.Thread(target=self._run, name="keeper writer", daemon=True)
 
@@ -203,13 +205,17 @@ class EtcdWriter:
         The write succeeds only if neither key has changed since this keeper's last write. A suspended etcd
         server may execute an old request late. The condition stops that request from undoing a newer write.
         """
-        ticket, record, lease = effect.ticket, effect.record, self._lease.id
+        ticket = effect.ticket
+        record = effect.record
+        lease = self._lease.id
         if not lease and record is not None:
             return True  # The core repeats the effect once there is a lease.
         if lease != self._held_with:
             # The keys have vanished with the old lease. An etcd that has lost its data reuses their
             # revisions, so a delayed request must not name them.
-            self._own, self._ticket_revision, self._held_with = _MemberKey(), 0, lease
+            self._own = _MemberKey()
+            self._ticket_revision = 0
+            self._held_with = lease
         conditions = [
             Unchanged(self._member, self._own.revision),
             Unchanged(self._ticket, self._ticket_revision),
@@ -287,11 +293,14 @@ class EtcdWriter:
             NameInUse: the other process is alive, because its lease is being renewed, and it is not leaving.
         """
         record = decode("members", holder.key, holder.value) or Record(replica_id="", incarnation="")
-        name, who = self._replica_id, f"{record.host or 'an unknown host'}, pid {record.pid}"
+        name = self._replica_id
+        who = f"{record.host or 'an unknown host'}, pid {record.pid}"
         self._post(
             ev.Waiting(f"waiting for the etcd lease of an earlier process of {name} ({who}) to expire")
         )
-        last, deadline, renewals = float("inf"), float("inf"), 0
+        last = float("inf")
+        deadline = float("inf")
+        renewals = 0
         patient_until = time.monotonic() + (0.0 if self._admission is None else self._admission.notice_s)
         if self._admission is not None and self._admission.waits_for_name:
             patient_until = float("inf")  # The ranks give up after `quorum_timeout`, and are requeued.
@@ -302,12 +311,14 @@ class EtcdWriter:
             left = self._etcd.time_to_live(holder.lease) if holder.lease else float("inf")
             # etcd reports only whole seconds, and expires a lease slightly late.
             if left > last:  # The owner renewed the lease, or a new etcd leader did so once.
-                renewals, deadline = renewals + 1, float("inf")
+                renewals = renewals + 1
+                deadline = float("inf")
             deadline = min(deadline, time.monotonic() + left + 2.5)
             stats = read(self._etcd, "stats", self._keys.stats_of(name))
             if (stats and stats.is_leaving) or (renewals and time.monotonic() < patient_until):
                 self._post(ev.Waiting(f"{NAME_WILL_BE_FREE} ({who}), which still has the name {name}"))
-                renewals, deadline = 0, float("inf")
+                renewals = 0
+                deadline = float("inf")
             # A key without a lease never expires.
             elif renewals > 1 or left == float("inf") or time.monotonic() > deadline:
                 raise NameInUse(
@@ -332,7 +343,8 @@ class EtcdWriter:
         """Hold a lease for the record of this member's exit, so that survivors do not wait for its grant."""
         now = time.monotonic()
         if not self._proof_lease or now > self._proof_granted + PROOF_TTL_S:
-            self._proof_lease, self._proof_granted = self._etcd.grant(2 * PROOF_TTL_S), now
+            self._proof_lease = self._etcd.grant(2 * PROOF_TTL_S)
+            self._proof_granted = now
 
     def _depart(self, effect: ev.Depart) -> bool:
         """Record this member's exit in etcd.
@@ -385,7 +397,8 @@ class EtcdWriter:
         None if no write is needed, because the key already names this quorum or a later one.
         """
         # Use the cached value only once. If it is stale, the retry reads the key.
-        seen, self._abort_seen = self._abort_seen, None
+        seen = self._abort_seen
+        self._abort_seen = None
         if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
             return Unchanged(self._keys.abort, seen.revision)
         found = self._etcd.get(self._keys.abort)
@@ -422,11 +435,13 @@ class EtcdWriter:
             if stored is None or not _holds(stored, effect.replaces):
                 self._post(ev.ProposalFailed())
                 return
-        quorum, now = effect.quorum, time.time()
+        quorum = effect.quorum
+        now = time.time()
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)
         value = encode(quorum)
-        end, seen = self._keys.finished, effect.finished_revision
+        end = self._keys.finished
+        seen = effect.finished_revision
         trains_on = seen is not None and quorum.finished_at is None
         oldest = self._keys.timeline_of(max(0, quorum.id - timeline_kept(len(value)) + 1))
         timeline: list[Op] = [

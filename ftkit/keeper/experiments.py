@@ -128,7 +128,8 @@ class Experiments:
 
     def refusal_to_exit(self, seen: Seen) -> JobMismatch | None:
         """Return the error for a replica that finds its run finished, unless it is a late one of that run."""
-        end, name = self._end, self._own.replica_id
+        end = self._end
+        name = self._own.replica_id
         if end is None or end.record != seen.finished:  # The job has finished since this replica joined it.
             return None
         if failure_after_training(seen, name):  # That error says more.
@@ -150,7 +151,8 @@ class Experiments:
         )
 
     def _act_on(self, verdict: ExperimentVerdict) -> None:
-        name, job = self._own.replica_id, self._keys.job
+        name = self._own.replica_id
+        job = self._keys.job
         if verdict.relation is Relation.OTHER:
             raise JobMismatch(
                 f"{name} cannot join job {job!r}, which seems to be another experiment: {verdict.why}. If it "

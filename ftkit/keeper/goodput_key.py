@@ -32,7 +32,8 @@ class GoodputKey:
     """Reads and writes the etcd key that holds the job's productive and lost time."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys) -> None:
-        self._etcd, self._key = etcd, keys.spent
+        self._etcd = etcd
+        self._key = keys.spent
         self._reader: threading.Thread | None = None
         self._writer: threading.Thread | None = None
         self._submitted: Totals | None = None

@@ -68,17 +68,21 @@ class HangMonitor:
         Return the verdict, or None if nothing changes. The caller kills a group that stays hung. `passed_s`
         is the number of seconds since the last check.
         """
-        before, self._ranks = self._ranks, ranks
+        before = self._ranks
+        self._ranks = ranks
         if not ranks:
             return None
-        detector, name = self._detector, self._settings.replica_id
+        detector = self._detector
+        name = self._settings.replica_id
         # A complaint counts one check later, so that a rank on another machine can first report that it has
         # been waiting too. The ranks here have then only waited for that rank.
         complaint = self._member.complaint(has_copies=self.has_copies)
-        confirmed, self._complaint = min(complaint, self._complaint), complaint
+        confirmed = min(complaint, self._complaint)
+        self._complaint = complaint
         if self.trains_locally:
             confirmed = self._missed_round(before, passed_s) or confirmed
-        was_awaited, is_last_holder = detector.is_awaited, self._member.is_last_holder()
+        was_awaited = detector.is_awaited
+        is_last_holder = self._member.is_last_holder()
         # Within one lease, the keeper learns whether the other holders of the state have died.
         limit_s = self._settings.lease_ttl if self._member.is_told_to_leave else math.inf
         verdict = detector.observe(
@@ -132,7 +136,8 @@ class HangMonitor:
         )
 
     def _exclude(self) -> None:
-        how, self._has_warned = f"hangs: {self.describe()}", False
+        how = f"hangs: {self.describe()}"
+        self._has_warned = False
         logger.warning(
             "%s %s. Its peers were waiting and now continue without this replica. The replica will be killed "
             "unless it resumes within %.0f s or is the last one that holds the state. If this phase is just "

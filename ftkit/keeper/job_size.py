@@ -28,8 +28,10 @@ class JobSize:
     """
 
     def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, lease: LeaseKeeper) -> None:
-        self._etcd, self._lease = etcd, lease
-        self._prefix, self._key = keys.sizes, keys.sizes + replica_id
+        self._etcd = etcd
+        self._lease = lease
+        self._prefix = keys.sizes
+        self._key = keys.sizes + replica_id
         self._lock = threading.Lock()
         self._agreed = 0
         self._stored_with = 0
@@ -68,7 +70,8 @@ class JobSize:
                 self._stored_with = lease
         if self._stored_with != lease:
             self._etcd.put(self._key, str(size).encode(), lease)
-        self._agreed, self._stored_with = size, lease
+        self._agreed = size
+        self._stored_with = lease
         return size
 
     def _oldest(self) -> int:

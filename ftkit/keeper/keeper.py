@@ -335,7 +335,8 @@ class Keeper:
         return hello.pids == pid_space()
 
     def _admission(self) -> Admission:
-        first, settings = self._group.hellos[0], self._settings
+        first = self._group.hellos[0]
+        settings = self._settings
         config = own_config(
             settings.policy(),
             group_world_size=0 if self._group.sharding() else settings.group_world_size,
@@ -364,7 +365,8 @@ class Keeper:
         etcd loses its data, another confirmation follows. It may carry a new job secret, which is sent to the
         ranks.
         """
-        before, self._admitted = self._admitted, admitted
+        before = self._admitted
+        self._admitted = admitted
         if before is None:
             self._feed_group()
             self._feed_goodbye()
@@ -450,8 +452,9 @@ class Keeper:
 
     def _feed_group(self) -> None:
         """Merge the ranks' messages into events for the whole group, and pass those to the state machine."""
-        for event in self._group.take_events(self._reach.amend) if self._admitted is not None else ():
-            self._core.feed_now(event)
+        if self._admitted is not None:
+            for event in self._group.take_events(self._reach.amend):
+                self._core.feed_now(event)
 
     def _check_reach(self) -> None:
         if self._group.complete and "members" in self._core.seen.listed and not self._is_ending:
@@ -509,7 +512,8 @@ class Keeper:
         if self._is_member and not self._is_ending:
             training = self._group.hellos[0].run.training
             step = self.position()[1] or 0
-            first, directory = self._read_progress(0), self._settings.checkpoint_dir
+            first = self._read_progress(0)
+            directory = self._settings.checkpoint_dir
             is_blocked = first is not None and first.blocked
             self._launcher.position(self._incarnation, training, step, directory, is_blocked=is_blocked)
 
@@ -538,14 +542,16 @@ class Keeper:
 
     def _publish(self) -> None:
         """Publish the group's metrics if they are due."""
-        first, now = self._read_progress(0), time.monotonic()
+        first = self._read_progress(0)
+        now = time.monotonic()
         if first is None or not self._is_member:
             return
         # The metrics were deleted with the previous lease, so a new lease triggers a publication.
         lease = self._core.lease.id
         is_leaving = self._has_notice or bool(self._told_to_leave) or self._core.member.was_asked
         urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease, is_leaving)
-        stalled_s, hang = self._stall.read(first, now), self._hangs.describe() if self._hangs.hangs else ""
+        stalled_s = self._stall.read(first, now)
+        hang = self._hangs.describe() if self._hangs.hangs else ""
         # A short section is not worth a write.
         section = first.section_name if now - first.since >= HEARTBEAT_S else ""
         self._stats.resize(len(self._core.seen.members), is_first=self._is_first)
@@ -586,7 +592,8 @@ class Keeper:
 
     def _last_totals(self) -> Totals | None:
         """Return the counters of productive and lost time to write to etcd at exit, or None."""
-        totals, goodbye = self._totals(), self._group.goodbye()
+        totals = self._totals()
+        goodbye = self._group.goodbye()
         if totals is not None and goodbye is not None and goodbye.finished:
             return msgspec.structs.replace(totals, end="finished")
         if totals is None or not self._is_first:
@@ -702,7 +709,8 @@ class Keeper:
         if self._is_ending:
             return
         origin = self._group.origin(ev.Died(how, failure=failure))
-        how, rank = origin.how, origin.failure.rank
+        how = origin.how
+        rank = origin.failure.rank
         if rank is not None and self._group.size > 1:
             how = f"rank {rank}: {how}"
         logger.warning("%s is dead: %s", self._name, how)

@@ -8,7 +8,9 @@ import signal
 import sys
 
 _C = ctypes.CDLL(None, use_errno=True)
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
+_PIDFD_GETFD = 438
 """The system call numbers, which are the same on all architectures. Older C libraries have no wrappers."""
 
 _CLOSE_ON_EXEC = 1

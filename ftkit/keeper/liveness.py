@@ -173,7 +173,8 @@ class LivenessMonitor:
     def _check_all(self) -> None:
         self._loop.call_later(CHECK_S, self._check_all)
         now = time.monotonic()
-        passed, self._checked_at = min(now - self._checked_at, _MOST_S), now
+        passed = min(now - self._checked_at, _MOST_S)
+        self._checked_at = now
         running = {rank: process for rank, process in self._processes.items() if not process.has_ended}
         found = {rank: self._check(rank, process, passed) for rank, process in running.items()}
         if not any(process.stopped_s for process in running.values()):
@@ -217,7 +218,8 @@ class LivenessMonitor:
                 process.busy_s = 0.0
             return
         process.busy_s += passed
-        limit_s, name = self._progress_timeout or math.inf, "progress_timeout"
+        limit_s = self._progress_timeout or math.inf
+        name = "progress_timeout"
         if progress.section_name:
             limit_s = progress.section_s or SECTION_TIMEOUTS * limit_s
             name = f"section {progress.section_name!r}"
@@ -248,7 +250,8 @@ def _current(progress: RankProgress | None, silent_s: float) -> RankProgress | N
 
 def _ends(pid: int) -> bool:
     """Return True if all threads of the process are exiting, after waiting up to 0.2 s for that."""
-    until, pause = time.monotonic() + 0.2, 0.0005
+    until = time.monotonic() + 0.2
+    pause = 0.0005
     while not (ends := is_ending(pid)) and time.monotonic() < until:
         time.sleep(pause)
         pause *= 2

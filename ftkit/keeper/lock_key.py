@@ -23,7 +23,8 @@ class LockKey:
     """Reads and writes the etcd key `storage`. A failed call is not repeated, because the ranks repeat it."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys) -> None:
-        self._etcd, self._key = etcd, keys.storage
+        self._etcd = etcd
+        self._key = keys.storage
         self._writer: threading.Thread | None = None
 
     def write(self, renewal: Renewal, lease: int) -> None:

@@ -353,7 +353,9 @@ class Membership(Closing):
 
     def _settle(self) -> None:
         """End the quorum if a process can join it, and ask for the next one if this process is in none."""
-        seen, quorum, limit = self._core.seen, self._quorum, self._settings.max_replicas
+        seen = self._core.seen
+        quorum = self._quorum
+        limit = self._settings.max_replicas
         if self._error or self._core.member.want or not (self._is_registered and seen.is_complete()):
             return
         if quorum is not None:

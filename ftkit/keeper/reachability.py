@@ -82,8 +82,11 @@ class Reachability:
             changed: Called after each check.
             give_up: Called with an error message if the group must exit.
         """
-        self._settings, self._view = settings, view
-        self._soon, self._changed, self._give_up = soon, changed, give_up
+        self._settings = settings
+        self._view = view
+        self._soon = soon
+        self._changed = changed
+        self._give_up = give_up
         self._own: Record | None = None
         self._is_held = is_new
         """Whether this new group must still wait before it asks to join the training. See `amend`."""
@@ -131,7 +134,8 @@ class Reachability:
         new check due.
         """
         if self._own is not None and own != self._own:
-            self._is_due, self._next_at = True, 0.0
+            self._is_due = True
+            self._next_at = 0.0
         self._own = own
         if not self._is_due or self._is_running or time.monotonic() < self._next_at:
             return
@@ -212,7 +216,8 @@ class Reachability:
         findings: dict[str, ReachResult],
         blames_itself: bool = False,
     ) -> None:
-        now, before = time.monotonic(), self._failed
+        now = time.monotonic()
+        before = self._failed
         self._is_running, self._next_at = False, now + (REPEAT_S if peers else 0.0)
         if own != self._own:  # The address has changed during the check.
             self._next_at = 0.0
@@ -246,14 +251,16 @@ class Reachability:
         A group that has already trained may exit only if `blames_itself` is True. The peers' results alone
         are not enough, because all of those peers may have the same fault (invariant I13).
         """
-        now, found = time.monotonic(), next(iter(refused.values()))
+        now = time.monotonic()
+        found = next(iter(refused.values()))
         names = ", ".join(sorted(refused))
         message = (
             f"{own.replica_id} cannot be reached by its peers: {names} could not connect "
             f"to {found.address} ({found.error}). {_advice(self._settings, found)}"
         )
         if self._unreachable_since is None:
-            self._unreachable_since, self._is_at_fault = now, True
+            self._unreachable_since = now
+            self._is_at_fault = True
             logger.error("%s", message)
         self._is_at_fault = self._is_at_fault and blames_itself
         patience_s = max(PATIENCE_S, self._settings.timeout if found.is_unknown_name else 0.0)

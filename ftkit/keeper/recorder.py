@@ -41,7 +41,8 @@ _STOOD_STILL_S = 1.5
 """The gap between two calls of `look` from which the keeper counts as suspended. The usual gap is 0.5 s."""
 _CALM_S = 1.0
 """How long no symptom must appear before a trouble is over. One fault often has several symptoms."""
-_DISRUPTIONS, _NOTABLE_S = ("failures", "joins", "quorum"), 0.1
+_DISRUPTIONS = ("failures", "joins", "quorum")
+_NOTABLE_S = 0.1
 _LAST_WRITE_S = 3.0
 _SAME_CLOCK_S = 3.0
 """A new quorum whose time is further from this host's was timed by another clock."""
@@ -74,7 +75,9 @@ class Recorder:
         fsspec_conf: dict[str, Any] | None = None,
     ) -> None:
         self._fsspec_conf = fsspec_conf or {}
-        self._settings, self._incarnation, self._seen = settings, incarnation, seen
+        self._settings = settings
+        self._incarnation = incarnation
+        self._seen = seen
         self._in_etcd = in_etcd
         self._uses_directory = self._copies_at_close = self._owes_refill = False
         self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
@@ -195,7 +198,9 @@ class Recorder:
 
     def offered(self, offer: ev.Offer) -> None:
         """Record a quorum."""
-        quorum, before, led = offer.quorum, self._quorum, self._leads
+        quorum = offer.quorum
+        before = self._quorum
+        led = self._leads
         boot = own_boot()
         if boot[1] < self._booted_at - STEP_S:
             self._quorum_at -= self._booted_at - boot[1]
@@ -203,7 +208,8 @@ class Recorder:
         # The proposers' clocks may differ, but readers order the quorums by their times.
         self._quorum, self._quorum_at = quorum, max(quorum.time, self._quorum_at + 0.001)
         self._leads = any(member.replica_id == self._settings.replica_id for member in quorum.members[:2])
-        failure, self._failure = self._failure, ""
+        failure = self._failure
+        self._failure = ""
         if quorum.newest() > FRESH:  # A joiner has checked the directory, and may hang in its first step.
             self._use_directory()
         if not self._leads:
@@ -243,7 +249,8 @@ class Recorder:
             case ev.Silence(on=True) if self._trouble != "keeper":
                 self.trouble("etcd", "etcd has not renewed its lease in time")
             case ev.Changed(value=Departed() as gone) if self._leads:
-                name, start = gone.replica_id, gone.incarnation[-ID_LENGTH:]
+                name = gone.replica_id
+                start = gone.incarnation[-ID_LENGTH:]
                 kind = "ended" if gone.cause.kind is Kind.LEFT else "exit"
                 self._add(
                     kind,
@@ -255,7 +262,8 @@ class Recorder:
                     failure=gone.failure,
                 )
             case ev.Changed(section="members") | ev.Listed(section="members"):
-                was, record = self._is_registered, seen.members.get(self._settings.replica_id)
+                was = self._is_registered
+                record = seen.members.get(self._settings.replica_id)
                 self._is_registered = record is not None and record.incarnation == self._incarnation
                 if was and not self._is_registered:
                     self.trouble("lease", "its lease has expired or was revoked")
@@ -303,13 +311,15 @@ class Recorder:
             self._add_own("back", at=time.time() - _CALM_S)
 
     def _notice_suspension(self) -> None:
-        before, self._looked_at = self._looked_at, time.monotonic()
+        before = self._looked_at
+        self._looked_at = time.monotonic()
         if (gap_s := self._looked_at - before) > _STOOD_STILL_S:
             self.trouble("frozen", f"its keeper or host stood still for about {gap_s:.0f} s", since_s=gap_s)
 
     def exiting(self, event: ev.Died | ev.Goodbye, *, finished: bool, asked: bool) -> None:
         """Record this group's exit."""
-        failure, kind = event.failure, "exit"
+        failure = event.failure
+        kind = "exit"
         if failure.kind is Kind.LEFT:
             kind = "finished" if finished else "left" if asked else "ended"
         error = self._errors.get(failure.rank, "")

@@ -117,9 +117,11 @@ class ReplicaGroup:
         """
         if not self.complete:
             return []
-        urgent, self._urgent = self._urgent, []
+        urgent = self._urgent
+        self._urgent = []
         want = self._merged_want()
-        before, merged = self._merged, (self._merged_entered(), want and amend(want))
+        before = self._merged
+        merged = (self._merged_entered(), want and amend(want))
         self._merged = [event for event in merged if event is not None]
         return [*urgent, *(event for event in self._merged if event not in before)]
 
@@ -184,7 +186,8 @@ class ReplicaGroup:
 
     def locate(self, kind: Kind, suspects: Collection[int] = ()) -> Failure:
         """Describe the failure of one of `suspects`, or of any rank. Name a rank or host only if certain."""
-        ranks, hosts = list(suspects or range(self.size)), self.hosts(suspects)
+        ranks = list(suspects or range(self.size))
+        hosts = self.hosts(suspects)
         return Failure(kind, hosts[0] if len(hosts) == 1 else "", ranks[0] if len(ranks) == 1 else None)
 
     def leave(self, rank: int, goodbye: ev.Goodbye) -> None:

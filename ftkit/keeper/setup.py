@@ -30,7 +30,10 @@ class SetupDesk:
     """Answers the ranks of a group that has not joined yet. The etcd calls run on background threads."""
 
     def __init__(self, etcd: Etcd, keys: JobKeys, settings: Settings, lease: LeaseKeeper) -> None:
-        self._etcd, self._keys, self._settings, self._lease = etcd, keys, settings, lease
+        self._etcd = etcd
+        self._keys = keys
+        self._settings = settings
+        self._lease = lease
         self._lock = threading.Lock()
         self._barriers = [0] * settings.group_world_size
         """How many barriers each rank of this group has reached."""
@@ -54,7 +57,8 @@ class SetupDesk:
         return self._share(question, status, lease) if question.broadcast and not status.waits_for else status
 
     def _look(self, question: AskSetup, lease: int) -> SetupStatus:
-        name, reached = self._settings.replica_id, min(self._barriers)
+        name = self._settings.replica_id
+        reached = min(self._barriers)
         if reached < question.barriers:
             return SetupStatus(waits_for="the other ranks of this group")
         members = self._members(question.run)
@@ -91,7 +95,8 @@ class SetupDesk:
         """Add the value of a broadcast to the status, and store this group's copy of that value."""
         is_over = status.writes or self._members(question.run) or self._has_finished(question.run)
         prefix = f"{self._keys.setup}{question.run.training}/values/{question.broadcast}/"
-        secret, value = self._keys.token or "", question.value if status.writes else b""
+        secret = self._keys.token or ""
+        value = question.value if status.writes else b""
         for kv in self._etcd.list(prefix)[0][:1]:
             with suppress(ValueError):  # The job will refuse this group's token.
                 value = unseal(secret, kv.value.decode(), prefix.encode())

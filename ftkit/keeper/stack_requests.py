@@ -30,7 +30,9 @@ class StackRequests:
     """
 
     def __init__(self, etcd: Etcd, keys: JobKeys, replica_id: str, num_ranks: int) -> None:
-        self._etcd, self._keys, self._replica_id = etcd, keys, replica_id
+        self._etcd = etcd
+        self._keys = keys
+        self._replica_id = replica_id
         self.collector = StackCollector(num_ranks)
         self._num_ranks = num_ranks
         self._judged: Future[list[str]] = Future()

@@ -46,14 +46,16 @@ _QUIET_S = 0.3
 This is needed because `faulthandler` does not mark the end of its output.
 """
 _MOST_BYTES = 1 << 20
-_ASK, _END = b"?", b"\0"
+_ASK = b"?"
+_END = b"\0"
 _JUDGE = b"!"
 """A request for the stacks, followed by one of the next two lines."""
 _WAITS = "The training thread may be waiting for another rank."
 _WORKS = "The training thread is not waiting for another rank."
 _HOLDS_GIL = "A thread is holding the GIL."
 _STDERR = 2
-_F_SETOWN_EX, _F_OWNER_TID = 15, 0
+_F_SETOWN_EX = 15
+_F_OWNER_TID = 0
 
 
 def _stack_signal() -> int:
@@ -176,7 +178,9 @@ class StackResponder:
     @classmethod
     def forget_in_child(cls) -> None:
         """Remove the handlers in a forked child, where they would write to an unrelated descriptor."""
-        cls._lock, cls._newest, cls._threads = threading.Lock(), None, set()
+        cls._lock = threading.Lock()
+        cls._newest = None
+        cls._threads = set()
         cls._remove_handlers()
 
     def _run(self) -> None:
@@ -206,7 +210,8 @@ class _Answer:
     """One rank's answer to a request for its stack traces, while the answer is being received."""
 
     def __init__(self, sock: socket.socket, rank: _Greeting) -> None:
-        self.sock, self._rank = sock, rank
+        self.sock = sock
+        self._rank = rank
         self.data = b""
         self.is_over = False
         self._note = ""
@@ -229,7 +234,8 @@ class _Answer:
         """
         is_local = self._rank.pids == pid_space()
         if is_local and is_suspended(self._rank.pid):
-            self._note, self.is_over = "The process is suspended (SIGSTOP or a debugger).", True
+            self._note = "The process is suspended (SIGSTOP or a debugger)."
+            self.is_over = True
             return
         self._note = _HOLDS_GIL
         with contextlib.suppress(OSError):
@@ -252,7 +258,8 @@ class _Answer:
             self._lose()
 
     def _lose(self) -> None:
-        self._note, self.is_over = "The process has exited or is disconnected.", True
+        self._note = "The process has exited or is disconnected."
+        self.is_over = True
 
     def text(self) -> str:
         """Return the stacks, or the reason why there are none."""

@@ -78,7 +78,8 @@ class StepTimes:
 
         The first report serves only as a baseline for later ones, because its times include the startup.
         """
-        self.latest, self._before = timings, self._before or timings
+        self.latest = timings
+        self._before = self._before or timings
 
     def add_to(self, stats: Stats, now: float) -> Stats:
         """Return a copy of `stats` with the step rate and the mean step times since the previous call.
@@ -86,7 +87,8 @@ class StepTimes:
         If no step has finished since that call, the previous values are reused. The step rate starts to fall
         once the current step has taken longer than the earlier steps did on average.
         """
-        latest, before = self.latest, self._before
+        latest = self.latest
+        before = self._before
         if latest is None or before is None:
             return stats
         if (steps := latest.steps - before.steps) > 0:
@@ -162,7 +164,8 @@ class StallClock:
         """Return the seconds since the last completed step, or 0 while that time is within the limit."""
         steps = (progress.committed, progress.inner_steps)
         if steps != self._steps:
-            self._steps, self._since = steps, now
+            self._steps = steps
+            self._since = now
         return now - self._since if now - self._since > self._limit_s else 0.0
 
 
@@ -179,7 +182,8 @@ class StatsSchedule:
 
     def __init__(self, interval_s: float) -> None:
         self._base_s = self._interval_s = interval_s
-        self._before, self._at = RankProgress(), time.monotonic()
+        self._before = RankProgress()
+        self._at = time.monotonic()
         self._follows_up = False
         self._urgent: object = None
         self._routine: object = None
@@ -221,6 +225,10 @@ class StatsSchedule:
                 return None
             credit -= 1
         last = self._before, passed_s
-        self._urgent, self._routine, self._before, self._at = urgent, routine, progress, now
-        self._credit, self._follows_up = credit, is_urgent
+        self._urgent = urgent
+        self._routine = routine
+        self._before = progress
+        self._at = now
+        self._credit = credit
+        self._follows_up = is_urgent
         return last

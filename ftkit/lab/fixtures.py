@@ -94,7 +94,8 @@ class LaunchedJob:
         if replica_id and replica_id not in names:
             why = roster.why_not.get(replica_id, f"the job's members are {names}")
             raise ConfigError(f"{kind} cannot hit {replica_id!r}: {why}")
-        victim, lasting = names.index(replica_id) if replica_id else 0, self._duration(kind, lasting)
+        victim = names.index(replica_id) if replica_id else 0
+        lasting = self._duration(kind, lasting)
         text = self.live.strike(Fault(at=0.0, kind=kind, victim=victim, lasting=lasting))
         if TABLE[kind].lasts:  # The fault ends on time, whatever the test does meanwhile.
             threading.Thread(target=self._end_faults, name="chaos timer", daemon=True).start()
@@ -181,7 +182,8 @@ def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., 
             injector: bool = False,
             **settings: object,
         ) -> LaunchedJob:
-            job, log = str(settings.pop("job", f"chaos-{time.monotonic_ns()}")), tmp_path / "launch.log"
+            job = str(settings.pop("job", f"chaos-{time.monotonic_ns()}"))
+            log = tmp_path / "launch.log"
             command = [
                 *("--groups", groups, "--etcd", etcd or chaos_etcd.url, "--job", job),
                 *("--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--"),

@@ -191,7 +191,8 @@ class LocalJob(Closing):
         """Prepare the job without starting anything. The folder must not be shared with another run."""
         self.setup = setup
         self.names = tuple(f"trainer-{i}" for i in range(setup.groups))
-        self.journal, self.logs = setup.folder / "journal", setup.folder / "logs"
+        self.journal = setup.folder / "journal"
+        self.logs = setup.folder / "logs"
         for folder in (self.journal, self.logs, setup.folder / "orders"):
             folder.mkdir(parents=True, exist_ok=True)
         self.orders = Orders(setup.folder / "orders")
@@ -232,7 +233,8 @@ class LocalJob(Closing):
 
     def launch(self, name: str, etcd: Sequence[str], *, wrap: Sequence[str] = (), **settings: object) -> None:
         """Start a group that connects to etcd at the given URLs."""
-        setup, index = self.setup, self.names.index(name)
+        setup = self.setup
+        index = self.names.index(name)
         ranks = setup.ranks if isinstance(setup.ranks, int) else setup.ranks[index]
         injector = ("-m", "ftkit.lab.faults.inside", "--orders", setup.folder / "orders")
         words = [
@@ -263,12 +265,13 @@ class LocalJob(Closing):
         for line in lines:
             self.history.absorb(line)
         self.lasting.take_back()
-        for name, launch in [] if self._ending else [*self.launches.items()]:
-            code = launch.exit_code
-            if code in (0, SICK_EXIT):  # An injected sickness ends with its process, as on a new device.
-                self.start_again(name)
-            elif code:
-                self.trouble = self.trouble or f"{name} exited with code {code}: {launch.last_words()}"
+        if not self._ending:
+            for name, launch in [*self.launches.items()]:
+                code = launch.exit_code
+                if code in (0, SICK_EXIT):  # An injected sickness ends with its process, as on a new device.
+                    self.start_again(name)
+                elif code:
+                    self.trouble = self.trouble or f"{name} exited with code {code}: {launch.last_words()}"
         return lines
 
     def start_again(self, name: str) -> None:
@@ -291,7 +294,8 @@ class LocalJob(Closing):
         newer than the last fault that affected the group. A commit of a killed process does not count: the
         kill is logged before the signal is sent, and the process may log one more step in between.
         """
-        found, fresh = set(), max(self.lasting.over_at, time.monotonic() - FRESH_S)
+        found = set()
+        fresh = max(self.lasting.over_at, time.monotonic() - FRESH_S)
         for name in self.names:
             faults = [f for f in self.history.faults if f.replica in (name, "")]
             since = max([fresh, *(f.monotonic for f in faults)])
@@ -349,7 +353,8 @@ class LocalJob(Closing):
 
         A temporary fault, such as a freeze, is undone by a later call of `look`.
         """
-        kind, name = fault.kind, self.names[fault.victim]
+        kind = fault.kind
+        name = self.names[fault.victim]
         undo = None
         if not TABLE[kind].phase:
             undo = self.victim(name).strike(kind, fault.chance)

@@ -110,7 +110,8 @@ HARM = frozenset({"fault", "over"})
 
 "fault" records an injected fault. "over" records that the job has ended.
 """
-TORN, UNREADABLE = "torn", "unreadable"
+TORN = "torn"
+UNREADABLE = "unreadable"
 """The values of `Line.type` for a line that is not valid JSON or has invalid fields.
 
 `TORN` means that the writer died in the middle of the line, which is harmless. `UNREADABLE` means that the
@@ -156,7 +157,8 @@ class JournalReader:
                 line = _decode(text)
             except (ValueError, msgspec.MsgspecError):
                 line = Line(type=UNREADABLE, error=text[:80].decode(errors="replace"))
-            line.file, line.number = self._file, self._number
+            line.file = self._file
+            line.number = self._number
             if line.type == "start":
                 self._forgive()
             self._last = line

@@ -17,8 +17,12 @@ import numpy as np
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line
 
-WIDTH, LEFT, RIGHT = 880, 84, 868
-PACE, LOSS, LANE = (48, 150), (170, 260), 24
+WIDTH = 880
+LEFT = 84
+RIGHT = 868
+PACE = (48, 150)
+LOSS = (170, 260)
+LANE = 24
 """The vertical layout of the chart, in pixels.
 
 `PACE` is the (top, bottom) of the throughput plot. `LOSS` is the (top, bottom) of the loss plot. `LANE` is
@@ -123,7 +127,8 @@ def as_svg(
     steps = list(itertools.dropwhile(lambda line: len(line.members) < together, lineage))
     if len(steps) < 2 or steps[-1].monotonic <= steps[0].monotonic:
         return ""
-    begun, seconds = steps[0].monotonic, steps[-1].monotonic - steps[0].monotonic
+    begun = steps[0].monotonic
+    seconds = steps[-1].monotonic - steps[0].monotonic
 
     def x(at: float) -> float:
         return round(LEFT + (RIGHT - LEFT) * min(1.0, max(0.0, (at - begun) / seconds)), 1)
@@ -155,8 +160,11 @@ def as_svg(
 
 
 def _pace(times: Sequence[float], num: int, colour: str, history: History) -> list[str]:
-    values, (top, floor) = paces(times, num), PACE
-    usual, most, width = sorted(values)[num // 2], max(*values, 1e-9), (RIGHT - LEFT) / num
+    values = paces(times, num)
+    (top, floor) = PACE
+    usual = sorted(values)[num // 2]
+    most = max(*values, 1e-9)
+    width = (RIGHT - LEFT) / num
 
     def y(pace: float) -> float:
         return round(floor - (floor - top) * pace / most, 1)

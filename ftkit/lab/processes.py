@@ -58,7 +58,8 @@ def ranks_of(pid: int) -> list[int]:
 
     The ranks are the children of the same launcher that have the same FTKIT_REPLICA_ID.
     """
-    name, parent = variables_of(pid).get("FTKIT_REPLICA_ID"), parent_of(pid)
+    name = variables_of(pid).get("FTKIT_REPLICA_ID")
+    parent = parent_of(pid)
     if not name or not parent or parent == 1:
         return [pid]
     running = (p for p in children_of(parent) if is_trainer(p, name) and not _is_helper(p))
@@ -111,7 +112,8 @@ class Victim:
         Raises:
             NoEffect: a process does not die or stop, or there is no process and `may_be_dead` is false.
         """
-        number, whom = TABLE[kind].act, TABLE[kind].whom
+        number = TABLE[kind].act
+        whom = TABLE[kind].whom
         assert isinstance(number, signal.Signals), "this kind of fault must be a signal"
         opened: dict[int, int] = {}
         for pid in self._pids(whom, chance):
@@ -126,9 +128,10 @@ class Victim:
                 f"{self.name} has no {'keeper' if whom == 'keeper' else 'process'} that {kind} could hit"
             )
         # A host is lost at once. Between two kills, the trainer could start a new keeper that survives it.
-        for descriptor in struck.values() if number == signal.SIGKILL and len(struck) > 1 else ():
-            with contextlib.suppress(ProcessLookupError):
-                send_signal(descriptor, signal.SIGSTOP)
+        if number == signal.SIGKILL and len(struck) > 1:
+            for descriptor in struck.values():
+                with contextlib.suppress(ProcessLookupError):
+                    send_signal(descriptor, signal.SIGSTOP)
         self._signal(number, struck)
         undo = (lambda: self._signal(signal.SIGCONT, struck)) if number == signal.SIGSTOP else None
         if number != signal.SIGTERM:  # The script decides how long it takes to leave.
@@ -142,7 +145,8 @@ class Victim:
     def _pids(self, whom: str, chance: float) -> list[int]:
         if not self.is_meant():
             return []
-        ranks, keepers = ranks_of(self.pid), keepers_of(self.pid)
+        ranks = ranks_of(self.pid)
+        keepers = keepers_of(self.pid)
         if whom == "trainer":
             return ranks[int(chance * len(ranks)) :][:1]
         # Signal the keeper first, because the keeper of a lost host could not report the failure.

@@ -74,10 +74,12 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
 
 
 def _restart_on_exit(server: EtcdServer, over: threading.Event, say: Callable[[str], None]) -> None:
-    wait_s, has_died = _POLL_S, False
+    wait_s = _POLL_S
+    has_died = False
     while not over.wait(wait_s):
         if server.process is None or server.process.poll() is None:
-            wait_s, has_died = _POLL_S, False
+            wait_s = _POLL_S
+            has_died = False
             with contextlib.suppress(OSError):
                 server.publish_login()  # A cleaner of temporary files may have deleted it.
         elif not has_died:

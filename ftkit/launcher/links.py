@@ -96,7 +96,8 @@ class _Silence:
         self.why = f"it has sent nothing for {limit_s:g} s, the setting lease_ttl"
 
     def is_too_long(self) -> bool:
-        before, self._asked_at = self._asked_at, time.monotonic()
+        before = self._asked_at
+        self._asked_at = time.monotonic()
         self._left_s -= min(self._asked_at - before, 1.0)
         return self._left_s < 0
 
@@ -116,7 +117,8 @@ class FirstNode:
         # The first host may know itself as localhost, or its name may resolve to a loopback address there.
         if not (rendezvous.is_local and is_loopback(host)):
             host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-        own, admitted = rendezvous.own, rendezvous.admitted
+        own = rendezvous.own
+        admitted = rendezvous.admitted
         self._names = (own.names, admitted.names)
         try:
             self._servers = [self._listen(host, own, admitted.key)]
@@ -148,7 +150,8 @@ class FirstNode:
         for peer in [peer for peer, silence in self._silences.items() if silence.is_too_long()]:
             self._left(peer, self._silences[peer].why)
             peer.close()
-        received, self._received = self._received, []
+        received = self._received
+        self._received = []
         return received
 
     def send(self, message: Message, node: int | None) -> None:

@@ -176,7 +176,8 @@ class NodeMachine:
             self._fail_check(f"no result within {self._settings.timeout:g} s, the setting timeout")
         if self.phase is NodePhase.MEETING:
             self._meet()
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     # -- before the ranks start --------------------------------------------------------------------

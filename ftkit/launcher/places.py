@@ -107,7 +107,8 @@ class Places:
 
     def _address_in(self, key: str, value: bytes) -> str:
         """Return a node's address. Raise ValueError unless a holder of the job's token has written it."""
-        host, token = msgspec.json.decode(value, type=_Entry).host, self._settings.token
+        host = msgspec.json.decode(value, type=_Entry).host
+        token = self._settings.token
         return unseal(token, host, key.encode()).decode() if token else host
 
     def _read(self) -> NodeRoster:
@@ -134,7 +135,9 @@ class Places:
         if roster.own not in (None, wanted):
             self._etcd.revoke(self._lease)  # Unlike a deletion, this cannot hit another host's key.
         elif wanted in roster.vacant:
-            key, host, token = f"{self._prefix}{wanted}", self._settings.advertise, self._settings.token
+            key = f"{self._prefix}{wanted}"
+            host = self._settings.advertise
+            token = self._settings.token
             host = seal(token, host.encode(), key.encode()) if token else host
             self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(host)), self._lease)])
             return self._read()

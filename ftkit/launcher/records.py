@@ -49,8 +49,10 @@ def prove_death(settings: Settings, incarnation: str) -> None:
     from ftkit.etcd.client import Etcd, Put, Unchanged  # These imports load grpc, so they are deferred.
     from ftkit.keeper.etcd_writer import PROOF_TTL_S
 
-    name, keys = settings.replica_id, JobKeys(settings.job)
-    member_key, key = keys.member_of(name), keys.departed_of(name)
+    name = settings.replica_id
+    keys = JobKeys(settings.job)
+    member_key = keys.member_of(name)
+    key = keys.departed_of(name)
     deadline = time.monotonic() + settings.takeover_after
     with Etcd(etcd_settings(settings)) as etcd:
         while time.monotonic() < deadline:

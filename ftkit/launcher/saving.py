@@ -20,11 +20,13 @@ class Saving:
         """Record a replica group's report that a checkpoint was saved or could not be saved."""
         self._is_on = True
         if message.error:
-            self._error, self._failed_step = message.error, message.failed_step
+            self._error = message.error
+            self._failed_step = message.failed_step
         elif message.step is not None:
             self._step = message.step
             if message.step >= (self._failed_step or 0):
-                self._error, self._failed_step = "", None
+                self._error = ""
+                self._failed_step = None
 
     def has_failed(self, step: int) -> bool:
         """Return whether saving the checkpoint of `step` has failed.

@@ -57,7 +57,8 @@ class SlurmJob:
             self._limit = self._ask()
         if self._limit is None or not self._limit.done():
             return None
-        end, self._limit = self._limit.result(), None
+        end = self._limit.result()
+        self._limit = None
         if end is None or end < now:  # `OverTimeLimit` lets a job run past its end.
             self._asks_at = now + self._retry_s
             self._retry_s *= 2
@@ -77,7 +78,8 @@ class SlurmJob:
 
     def take_notice(self, now: float) -> float | None:
         """Return the seconds that the ranks have left after that signal, if the job's end explains it."""
-        asked, self._signal = self._signal, None
+        asked = self._signal
+        self._signal = None
         end = asked[1].result() if asked is not None and asked[1].done() else None
         return None if end is None or end > now + LONGEST_NOTICE_S else max(0.0, end - REQUEUE_S - now)
 

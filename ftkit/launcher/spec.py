@@ -250,7 +250,8 @@ def rank_environment(
 
 def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]:
     """Return the GPUs of group `index`, or all visible GPUs if `devices_per_group` is 0."""
-    first, count = index * spec.devices_per_group, spec.devices_per_group
+    first = index * spec.devices_per_group
+    count = spec.devices_per_group
     if "CUDA_VISIBLE_DEVICES" not in base:
         return [str(d) for d in range(first, first + (count or spec.num_ranks))]
     need_gpus(base, spec.num_groups, count)

@@ -87,7 +87,8 @@ class Spool(io.RawIOBase):
                 data = bytes(self._queue[:_BATCH_BYTES])
             num_bytes = self._send(data)
             if self._dropped and len(self._queue) < MOST_BYTES / 2:
-                dropped, self._dropped = self._dropped, 0
+                dropped = self._dropped
+                self._dropped = 0
                 logger.warning("ftkit has dropped %d bytes of output, as %s had stalled", dropped, self.name)
             with self._changed:
                 del self._queue[:num_bytes]

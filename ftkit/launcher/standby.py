@@ -102,7 +102,8 @@ class Standbys:
                 answer = orders.recv(_ANSWER_BYTES).decode(errors="replace")
                 if not answer.isdecimal():  # New standbys are then due.
                     self.stop()
-                    is_news, self._objection = answer not in ("", self._objection), answer or self._objection
+                    is_news = answer not in ("", self._objection)
+                    self._objection = answer or self._objection
                     return [f"each standby imports its modules anew, because {answer}"] * is_news
                 process.pid = int(answer)
         messages = []
@@ -138,7 +139,8 @@ class Standbys:
                 successor, streams = self._successor(sent)
                 socket.send_fds(standby.orders, [order], streams if forks else [])
                 standby.orders.close()
-                released[rank], self._waiting[rank] = standby.process, successor
+                released[rank] = standby.process
+                self._waiting[rank] = successor
         if not forks or len(released) < len(environments):
             self.stop()
         return released
@@ -172,7 +174,8 @@ class Standbys:
         discard(*(one for one, _ in self._waiting.values() if one.pid and one.poll() is None))
         for standby in self._waiting.values():
             _close(standby)
-        self._waiting, self._num_ranks = {}, 0
+        self._waiting = {}
+        self._num_ranks = 0
 
 
 def _lasting(env: Mapping[str, str]) -> dict[str, str]:

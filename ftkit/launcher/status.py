@@ -43,7 +43,8 @@ _UNPORTED = (
     "no script has joined the job yet. The groups train together once their scripts use ftkit.Manager or an "
     "adapter (docs/first-script.md)"
 )
-_CONNECTING, _CONNECTING_S = "waiting for etcd at ", 10.0
+_CONNECTING = "waiting for etcd at "
+_CONNECTING_S = 10.0
 """What a keeper says until etcd has admitted it, and how long that may take on a busy machine."""
 LEFT_S = 30.0
 """How many seconds a replica group may take to exit after it has left the job on request.
@@ -128,8 +129,11 @@ class StatusTracker:
         group = self.groups[name]
         if not group.missed:  # A spare host may have waited for days before its first start.
             group.out_since = now
-        group.runs, group.why, group.why_since = True, "", now
-        group.was_in_quorum, group.overdue_at = False, math.inf
+        group.runs = True
+        group.why = ""
+        group.why_since = now
+        group.was_in_quorum = False
+        group.overdue_at = math.inf
         group.replaced = group.view.incarnation or group.replaced
         group.view = KeeperView()
 
@@ -155,7 +159,8 @@ class StatusTracker:
             self._remarks.add(message.text)
             return [message.text] if is_new else []
         if isinstance(message, EtcdProbe):
-            before, self._etcd = self._etcd, message.error
+            before = self._etcd
+            self._etcd = message.error
             if message.error == before:
                 return []
             return [f"waiting for etcd: {message.error}" if message.error else "etcd answers now"]
@@ -174,7 +179,8 @@ class StatusTracker:
             self._saving.receive(message)
             return []
         if isinstance(message, QuorumFormed):
-            group.why, group.was_in_quorum = "", True
+            group.why = ""
+            group.was_in_quorum = True
             group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
         if isinstance(message, Trains):
@@ -215,7 +221,10 @@ class StatusTracker:
         tell = group.missed or bool(group.reported and group.step is not None)
         known = max(other.step or 0 for other in self.groups.values())
         lost = group.missed and step < known and not any(g.trains for g in self.groups.values())
-        group.trains, group.missed, group.step, group.why = True, False, step, ""
+        group.trains = True
+        group.missed = False
+        group.step = step
+        group.why = ""
         group.reported.clear()
         group.blocked = None
         self._saving.has_trained = True
@@ -223,7 +232,8 @@ class StatusTracker:
         if lost:  # After the other line, this one would read like a second failure.
             why = f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
             lines.insert(0, why)
-        survivors, self._survivors = self._survivors, ""
+        survivors = self._survivors
+        self._survivors = ""
         if tell:
             return lines
         return [f"{survivors} at {group.unit} {step}"] if survivors else []
@@ -271,7 +281,8 @@ class StatusTracker:
 
         The result is False if no group has tried to save that step.
         """
-        view, last = self.groups[name].view, max(group.step or 0 for group in self.groups.values())
+        view = self.groups[name].view
+        last = max(group.step or 0 for group in self.groups.values())
         return view.stage is ScriptStage.AFTER and view.position[1] == last and self._saving.has_failed(last)
 
     def saved(self, *, is_complete: bool) -> list[str]:

@@ -165,7 +165,8 @@ class Launcher:
                 self._stop(self._signals[self._num_handled])
 
     def _hear_notices(self) -> None:
-        now, provider = time.monotonic(), self._notices.provider
+        now = time.monotonic()
+        provider = self._notices.provider
         if self._notices.take_warning():
             self._say(f"{provider} will stop this machine for maintenance, so a checkpoint is requested")
             request_checkpoint(self._context.pipe.path, now)
@@ -341,9 +342,10 @@ class Launcher:
             self._say(f"{name}: {end.why}")
         if self._places is not None and not end.is_replaced:
             self._places.end(end)
-        for group in self._groups if end.ends_host else ():
-            group.machine.stop(now)
-            self._tick(group, now)
+        if end.ends_host:
+            for group in self._groups:
+                group.machine.stop(now)
+                self._tick(group, now)
 
     def _clean_up(self) -> None:
         """Kill all remaining processes, regardless of how the loop has ended."""

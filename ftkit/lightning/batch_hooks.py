@@ -33,9 +33,12 @@ class BatchHooks:
         """Skip the hooks that a received state contains, until the step is committed."""
         self.clear()
         self.num_done = num_done
-        for owner in (*_own_callbacks(trainer), trainer.lightning_module) if num_done else ():
-            hooks = {name: partial(self._unless_done, getattr(owner, name)) for name in inside.BATCH_HOOKS}
-            self._skipping.enter_context(patched(owner, **hooks))
+        if num_done:
+            for owner in (*_own_callbacks(trainer), trainer.lightning_module):
+                hooks = {
+                    name: partial(self._unless_done, getattr(owner, name)) for name in inside.BATCH_HOOKS
+                }
+                self._skipping.enter_context(patched(owner, **hooks))
 
     def clear(self) -> None:
         """Run all hooks from now on."""

@@ -39,7 +39,8 @@ class BeforeHooks:
 
     def set_up(self, setup_data: Callable[[], None], *, has_head: bool) -> None:
         """Call the method with which Lightning begins an epoch, and which may ask for new loaders."""
-        before, epoch = self._values(), loaders_epoch(self._trainer)
+        before = self._values()
+        epoch = loaders_epoch(self._trainer)
         setup_data()
         if loaders_epoch(self._trainer) != epoch:
             self._marks["loaders"] = before

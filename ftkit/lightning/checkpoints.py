@@ -90,6 +90,7 @@ class UnreadableCheckpoint:
 
         `recovered` means that another replica has sent its training state. The error is then dropped.
         """
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None and not recovered:
             raise error

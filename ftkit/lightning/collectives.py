@@ -40,7 +40,8 @@ class StrategyCollectives(Sections):
         During evaluation the reduction is always the mean, because each replica has seen all samples.
         """
         refuse_group(group)
-        manager, trains = self._reachable, self.lightning_module.trainer.training
+        manager = self._reachable
+        trains = self.lightning_module.trainer.training
         if manager is None or not isinstance(tensor, torch.Tensor):
             return tensor
         if not (trains or tensor.is_floating_point()):

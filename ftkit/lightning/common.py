@@ -35,7 +35,8 @@ class CommonStrategy(Base):  # type: ignore[misc]  # see above
     ) -> None:
         self._options = Options(settings)
         super().__init__(**self._options.parallel)
-        self.accelerator, self.checkpoint_io = accelerator, checkpoint_io
+        self.accelerator = accelerator
+        self.checkpoint_io = checkpoint_io
         self.parallel_devices = parallel_devices  # The Trainer or Fabric fills this in from `devices`.
         self._device_index = 0
         self._unreadable = UnreadableCheckpoint()

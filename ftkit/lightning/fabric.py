@@ -252,7 +252,8 @@ class _ReplicaStrategy(CommonStrategy):
         module = super().setup_module(module)
         scaler = getattr(self.precision, "scaler", None)
         if scaler is not None and not self._has_scaler:
-            self.precision.scaler, self._has_scaler = self._prepared.scaler(scaler), True
+            self.precision.scaler = self._prepared.scaler(scaler)
+            self._has_scaler = True
         replica = self._prepared.model(module, **self._options.ddp)
         if replica is not None:
             self._options.register_hook(replica)

@@ -72,7 +72,8 @@ def redirect_forward_methods(package: Any, strategy: type) -> None:
 def turn_off_distributed_sampler(trainer: Any) -> bool:
     """Keep Lightning from splitting any loader, and return the previous `use_distributed_sampler`."""
     connector = trainer._accelerator_connector
-    was_on, connector.use_distributed_sampler = connector.use_distributed_sampler, False
+    was_on = connector.use_distributed_sampler
+    connector.use_distributed_sampler = False
     return bool(was_on)
 
 
@@ -112,15 +113,19 @@ def intercepted(
         on_restored: receives the checkpoint that the fit resumes from, or `{}`.
         step_metrics: returns additional metrics that the loggers get for a training step.
     """
-    data, files, logs = trainer._data_connector, trainer._checkpoint_connector, trainer._logger_connector
-    restore, log = files._restore_modules_and_callbacks, logs.log_metrics
+    data = trainer._data_connector
+    files = trainer._checkpoint_connector
+    logs = trainer._logger_connector
+    restore = files._restore_modules_and_callbacks
+    log = logs.log_metrics
 
     def try_to_restore(path: Any = None, *args: Any, **kwargs: Any) -> None:
         try:
             restore(path, *args, **kwargs)
         except Exception as error:  # a damaged file raises errors of many types
             on_unreadable(path, error)
-            files._loaded_checkpoint, files._ckpt_path = {}, None
+            files._loaded_checkpoint = {}
+            files._ckpt_path = None
         on_restored(files._loaded_checkpoint)
 
     def log_more(metrics: Any, *args: Any, **kwargs: Any) -> None:
@@ -200,7 +205,8 @@ def loaders_epoch(trainer: Any) -> float:
 
 def request_loaders(trainer: Any, epoch: float) -> Any:
     """Ask the script for its training loaders as Lightning would at the start of `epoch`, and list them."""
-    loop, connector = trainer.fit_loop, _connector_module(trainer)
+    loop = trainer.fit_loop
+    connector = _connector_module(trainer)
     with patched(loop.epoch_progress.current, completed=epoch):  # this is `trainer.current_epoch`
         found = connector._request_dataloader(loop._data_source)
     combined = found if isinstance(found, connector.CombinedLoader) else connector.CombinedLoader(found)
@@ -261,7 +267,8 @@ def accumulate(trainer: Any, arguments: OrderedDict[str, Any], optimizer: Any) -
 
 def run_batch_hooks(trainer: Any, callbacks: list[Any], output: Any, before: Any, batch: Any) -> None:
     """Call the hooks for the end of the batch `before`, and for the start of the batch just counted."""
-    module, index = trainer.lightning_module, trainer.fit_loop.epoch_loop.batch_idx
+    module = trainer.lightning_module
+    index = trainer.fit_loop.epoch_loop.batch_idx
     for name, arguments in zip(BATCH_HOOKS, ((output, before, index - 1), (batch, index)), strict=True):
         with patched(module, _current_fx_name=name):
             for callback in callbacks:

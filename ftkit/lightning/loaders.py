@@ -42,7 +42,10 @@ class TrainingLoaders:
     """
 
     def __init__(self, manager: Manager, trainer: Any, *, splits: bool, on_step: Callable[[], None]) -> None:
-        self._manager, self._trainer, self._splits, self._on_step = manager, trainer, splits, on_step
+        self._manager = manager
+        self._trainer = trainer
+        self._splits = splits
+        self._on_step = on_step
         self.batches: list[Batches] = []
         """ftkit's wrappers around the training loaders. Lightning reads its batches from these wrappers."""
         self._sources: list[Any] = []
@@ -78,7 +81,8 @@ class TrainingLoaders:
 
     def process(self, loader: Any) -> Batches:
         """Wrap the next training loader in a proxy that yields this replica's batches."""
-        number, self._next = self._next, self._next + 1
+        number = self._next
+        self._next = self._next + 1
         if number < len(self.batches):
             self._replace(number, loader)
             return self.batches[number]
@@ -229,6 +233,7 @@ def whole(trainer: Any, loader: Any) -> Any:
         )
         return loader
     sampler = copy.copy(sampler)
-    sampler.num_replicas, sampler.rank = 1, 0
+    sampler.num_replicas = 1
+    sampler.rank = 0
     sampler.num_samples = sampler.total_size = int(_length(sampler.dataset))
     return inside.with_sampler(trainer, loader, sampler)

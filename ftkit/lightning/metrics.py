@@ -38,7 +38,8 @@ class SharedMetrics:
 
     def _set(self, functions: list[tuple[Any, Any, Any]]) -> None:
         for metric, available, gather in functions:
-            metric.distributed_available_fn, metric.dist_sync_fn = available, gather
+            metric.distributed_available_fn = available
+            metric.dist_sync_fn = gather
 
     def end(self) -> None:
         """Give the metrics their original sync functions back."""
@@ -86,7 +87,8 @@ def wrap_all_metrics(
         gather_for: returns the function that gathers a metric's totals, or None for torchmetrics' default.
     """
     base = importlib.import_module("torchmetrics").Metric
-    set_attribute, sync = base.__setattr__, base.sync
+    set_attribute = base.__setattr__
+    sync = base.sync
 
     @wraps(set_attribute)
     def watch_updates(metric: Any, name: str, value: Any) -> None:
@@ -108,9 +110,11 @@ def wrap_all_metrics(
 
     def unwrap() -> None:
         if (base.__setattr__, base.sync) == (watch_updates, sync_over_replicas):  # not wrapped again since
-            base.__setattr__, base.sync = set_attribute, sync
+            base.__setattr__ = set_attribute
+            base.sync = sync
 
-    base.__setattr__, base.sync = watch_updates, sync_over_replicas
+    base.__setattr__ = watch_updates
+    base.sync = sync_over_replicas
     return unwrap
 
 

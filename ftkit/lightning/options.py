@@ -86,7 +86,8 @@ def check_processes(manager: Manager, num_devices: int, num_nodes: int) -> None:
     Unlike DDP, `FtkitStrategy` starts no processes. The product must therefore be 1, or match the number of
     processes that were launched.
     """
-    asked, ranks = num_devices * num_nodes, manager.settings.group_world_size
+    asked = num_devices * num_nodes
+    ranks = manager.settings.group_world_size
     if asked in (1, ranks) or (ranks > 1 and num_nodes == 1) or asked == ranks * manager.planned_replicas():
         return
     advice = f"start the processes with `ftkit launch --groups {asked}`, or pass devices=1 and num_nodes=1"

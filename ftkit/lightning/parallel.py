@@ -43,7 +43,8 @@ class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightni
 
     def setup_environment(self) -> None:
         """Build the device mesh of this group. `data_parallel_size` may count the ranks of all groups."""
-        ranks, asked = dist.get_world_size(), self._data_parallel_size
+        ranks = dist.get_world_size()
+        asked = self._data_parallel_size
         shards, rest = divmod(ranks, self.tensor_parallel)
         if rest or (asked != "auto" and asked % shards):
             raise ConfigError(
@@ -58,7 +59,8 @@ class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightni
         """Call `save` on all ranks of the group that writes, and then move the result to `path`."""
         if not any_in_group(self.is_global_zero):
             return
-        target, is_folder = Path(path), self._save_distributed_checkpoint
+        target = Path(path)
+        is_folder = self._save_distributed_checkpoint
         place = staged(target if is_folder else target.parent, uuid.uuid4().hex, together=is_folder)
         # Lightning broadcasts the path, which must not wait for the replicas that do not write.
         with patched(self, broadcast=lambda path: path):

@@ -41,7 +41,8 @@ class PartRunner:
 
     def begin_transfer(self, parts: Parts) -> None:
         """Seed the hooks that Lightning calls next, for the own batch of a draw."""
-        self._parts, self._own = parts, None
+        self._parts = parts
+        self._own = None
         seed(_transfer_key(parts.members[-1]), global_generators())
 
     def end_transfer(self, batch: Any) -> None:
@@ -57,7 +58,9 @@ class PartRunner:
         return closure
 
     def _run(self, closure: Any, run: Callable[[], Any]) -> Any:
-        parts, plugin, module = self._parts, self._trainer.precision_plugin, self._trainer.lightning_module
+        parts = self._parts
+        plugin = self._trainer.precision_plugin
+        module = self._trainer.lightning_module
         assert parts is not None, "a batch was drawn"
         assert self._own is not None, "it was moved to the device"
         own, marks = self._own
@@ -82,7 +85,8 @@ class PartRunner:
     def _transfer(self, part: PlannedPart) -> Any:
         if not part.is_moved:
             with seeded(_transfer_key(part), global_generators()):
-                part.batch, part.is_moved = inside.transfer(self._trainer, part.batch), True
+                part.batch = inside.transfer(self._trainer, part.batch)
+                part.is_moved = True
         return part.batch
 
     def _log(self, log: Callable[..., None], *args: Any, **kwargs: Any) -> None:

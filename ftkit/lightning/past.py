@@ -51,7 +51,8 @@ class SkippingLauncher:
 
         `load` is called with the results of a fit that is skipped. `stop` is the exception that ends a fit.
         """
-        self._load, self._stop = load, stop
+        self._load = load
+        self._stop = stop
 
     def launch(self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any) -> Any:
         """Call `function`, which runs a Trainer method such as `fit`.

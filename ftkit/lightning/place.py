@@ -18,7 +18,8 @@ import torch.distributed as dist
 def device_at(devices: list[torch.device] | None, index: int) -> torch.device:
     """Return the device of this process: that of its local rank, counted from `index`."""
     if devices == [torch.device("cuda", 0)]:  # `devices=1` means one device for each process
-        devices, index = [torch.device("cuda", at) for at in range(torch.cuda.device_count())], 0
+        devices = [torch.device("cuda", at) for at in range(torch.cuda.device_count())]
+        index = 0
     return devices[(index + dist.get_node_local_rank(0)) % len(devices)] if devices else torch.device("cpu")
 
 

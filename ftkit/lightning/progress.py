@@ -49,7 +49,8 @@ def open_epoch(trainer: Any) -> None:
 
 
 def _begin_next_epoch(state: dict[str, Any]) -> None:
-    batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
+    batches = state["epoch_loop.batch_progress"]
+    epochs = state["epoch_progress"]
     batches["is_last_batch"] = False
     batches["current"] = dict.fromkeys(batches["current"], 0)
     for counts in (epochs["total"], epochs["current"]):
@@ -135,7 +136,8 @@ def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None
     `remaining` is the number of batches after the one just drawn, or None if unknown. `planned` is the
     epoch's length with the expected number of replicas, or infinity if the data is a stream.
     """
-    loop, limit = trainer.fit_loop, trainer.limit_train_batches
+    loop = trainer.fit_loop
+    limit = trainer.limit_train_batches
     fetcher = fetcher_of(trainer)
     number = loop.epoch_loop.batch_progress.current.ready + 1
     total = math.inf if remaining is None else number + remaining

@@ -25,7 +25,8 @@ class Sections(CommonStrategy):
     def on_validation_end(self) -> None:
         """Leave the `Manager.section` that `on_validation_start` has entered."""
         super().on_validation_end()
-        validation, self._validation = self._validation, None
+        validation = self._validation
+        self._validation = None
         if validation is not None:
             validation.close()
 

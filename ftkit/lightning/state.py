@@ -121,7 +121,8 @@ class SharedState:
         """Return everything that a joining replica needs."""
         if self._received is not None:  # Lightning may have changed the live state since it arrived
             return dict(self._received)
-        strategy, trainer = self._strategy, self._trainer
+        strategy = self._strategy
+        trainer = self._trainer
         module = strategy.lightning_module
         place = save_place(trainer)
         if self.script.is_running:
@@ -194,7 +195,9 @@ class SharedState:
 
     def _repeat_validation(self) -> None:
         """Run the validation in which the checkpoint was written. End the epoch if that comes next."""
-        trainer, metrics, self._received = self._trainer, self._received["epoch_metrics"], None
+        trainer = self._trainer
+        metrics = self._received["epoch_metrics"]
+        self._received = None
         if not inside.validate(trainer):
             self._received = host_copy(self.save())  # Lightning resets its counters when it enters the epoch
             return
@@ -231,7 +234,8 @@ class SharedState:
 
         This is called at the start of a step. Nothing happens unless another replica has just sent its state.
         """
-        state, trainer = self._received, self._trainer
+        state = self._received
+        trainer = self._trainer
         own_epoch = trainer.current_epoch
         if self.owes_validation:  # a step has begun, so it is too late for that validation
             progress.end_epoch(state["loops"])
@@ -281,7 +285,8 @@ class SharedState:
             initial.data = live.data if saved is None else saved.detach().to(initial.device, copy=True)
 
     def _load_trainer(self, state: Any, *, final: bool) -> None:
-        strategy, trainer = self._strategy, self._trainer
+        strategy = self._strategy
+        trainer = self._trainer
         self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
         load_place(trainer, state)
         strategy.batch_hooks.load(trainer, state.get("hooked_batches", 0))
@@ -370,7 +375,8 @@ def _load_hooks(trainer: Any, state: Mapping[str, Any]) -> None:
     """Call the `on_load_checkpoint` hooks with the entries that a peer's checkpoint hooks have saved."""
     if not state["hooks"]:
         return
-    module, data = trainer.lightning_module, trainer.datamodule
+    module = trainer.lightning_module
+    data = trainer.datamodule
     checkpoint = inside.dump_checkpoint(trainer) | progress.unpack_scores(state["hooks"])
     checkpoint["callbacks"] = progress.unpack_scores(state["callbacks"])
     checkpoint["loops"] = {"fit_loop": state["loops"]}

@@ -213,9 +213,13 @@ class Steps(CommonStrategy):
     def _hold_schedulers(self, optimizer: Any) -> None:
         """Prepare to undo the script's next `scheduler.step()`, except for a schedule over epochs."""
         epoch = self.lightning_module.current_epoch
-        for config in self.lr_scheduler_configs if self._schedulers_wait else ():
-            if config.scheduler.optimizer is optimizer and getattr(config.scheduler, "last_epoch", 0) > epoch:
-                self._failed.append(_save_schedule(config.scheduler))
+        if self._schedulers_wait:
+            for config in self.lr_scheduler_configs:
+                if (
+                    config.scheduler.optimizer is optimizer
+                    and getattr(config.scheduler, "last_epoch", 0) > epoch
+                ):
+                    self._failed.append(_save_schedule(config.scheduler))
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self._fit_manager
@@ -315,7 +319,8 @@ class Steps(CommonStrategy):
         arguments = self._draw()
         while (output := inside.accumulate(trainer, arguments, optimizer)) is not None:
             count_batches(trainer, ended=1)
-            before, arguments = arguments, self._draw()
+            before = arguments
+            arguments = self._draw()
             self.batch_hooks.run_in_repeat(trainer, output, before["batch"], arguments["batch"])
         if self._num_batches > 1:
             inside.keep_gradients(closure)  # the failed step had one batch, at the end of a shorter epoch
@@ -329,7 +334,9 @@ class Steps(CommonStrategy):
         undone, and the method runs again.
         """
         module = self.lightning_module
-        runtime, trainer, owed = adapter_interface(self._fit_manager), module.trainer, 0
+        runtime = adapter_interface(self._fit_manager)
+        trainer = module.trainer
+        owed = 0
         while True:
             num_batches = self._num_batches
             if num_batches == 1:
@@ -352,7 +359,8 @@ class Steps(CommonStrategy):
                 if not owed or trainer.is_last_batch:
                     return output
                 count_batches(trainer, ended=1)
-            args, owed = tuple(self._draw().values()), owed - 1
+            args = tuple(self._draw().values())
+            owed = owed - 1
 
     def _updated_parts(self) -> list[Any]:
         """Return the objects that must be restored to undo a batch."""

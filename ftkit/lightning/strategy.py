@@ -91,7 +91,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
 
         This replica takes a nonzero rank, so that it writes no logs or checkpoints for the skipped fit.
         """
-        self.global_rank, self.world_size = 1, 2
+        self.global_rank = 1
+        self.world_size = 2
         tell_rank(self.global_rank)
         if state is not None:
             load_place(self._trainer, state)
@@ -110,7 +111,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
 
     def _create_manager(self) -> None:
         self._num_fits += 1
-        trainer, given = self._trainer, settings_of_training(self._options.manager, self._num_fits)
+        trainer = self._trainer
+        given = settings_of_training(self._options.manager, self._num_fits)
         before = None if self.manager is None else self.manager.state_dict()
         self.joined, self._shared = False, SharedState(self)
         self._unversioned = inside.unversioned(trainer.loggers)
@@ -298,7 +300,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         module = self.lightning_module
         if self.manager is not None:  # first, because the final checkpoint must hold the model as it trained
             self.manager.shutdown()
-        replica, self._replica = self._replica, None
+        replica = self._replica
+        self._replica = None
         if replica is not None:
             replica.remove()
             if self._layer_sync and not self.shards:  # FSDP2 would not know the new layers

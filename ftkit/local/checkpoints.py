@@ -83,7 +83,8 @@ class InnerState:
         This method is called right after the replicas have synchronized, before training continues. Only the
         first replica takes a copy, because a checkpoint stores the script's state of one replica.
         """
-        peers, self._copied = self._peers, None
+        peers = self._peers
+        self._copied = None
         if (
             peers.checkpoints is not None
             and peers.checkpoints.schedule.due
@@ -100,7 +101,8 @@ class InnerState:
         """
         if self.lacks:
             raise CheckpointError("this replica has not received the script's state yet")
-        copied, self._copied = self._copied, None
+        copied = self._copied
+        self._copied = None
         if copied is not None and copied[0] == self._peers.version:
             return copied[1]
         if self._peers.has_ended:  # The round thread has stopped, so this is the training thread.
@@ -126,7 +128,8 @@ class InnerState:
 
         This method runs on the training thread.
         """
-        answer, self._answer = self._answer, None
+        answer = self._answer
+        self._answer = None
         if answer is not None:
             answer.put(self._copy())
 
@@ -149,11 +152,13 @@ class InnerState:
 
     def note_heal(self) -> None:
         """Record that a peer's global parameters have replaced this rank's, so its script's state is old."""
-        self.lacks, self._loaded = self._peers.inner is not None, None
+        self.lacks = self._peers.inner is not None
+        self._loaded = None
 
     def hand_over_loaded(self) -> None:
         """Ask the training thread to load the state that `load_inner` has remembered, if there is any."""
-        loaded, self._loaded = self._loaded, None
+        loaded = self._loaded
+        self._loaded = None
 
         def load() -> None:
             point = loaded.get("point") if self._has_counters() and "state" in loaded else None

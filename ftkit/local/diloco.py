@@ -127,7 +127,8 @@ class DiLoCo:
         self._given = None if outer_optimizer is None else GivenOptimizer(self._global, outer_optimizer)
         self._global.optimizer = None if self._averages else self._given or Nesterov(self._global)
         modules = [model_fragments] if isinstance(model_fragments, nn.Module) else list(model_fragments)
-        bucket, codec = max(1, int((bucket_cap_mb or 25) * 2**20 / 4)), codec_of(should_quantize)
+        bucket = max(1, int((bucket_cap_mb or 25) * 2**20 / 4))
+        codec = codec_of(should_quantize)
         how = "float32" if codec is None else codec.name
         sent = f"as {how} in {len(fragments)} fragments, in buckets of {bucket} numbers"
         for module in modules:
@@ -150,7 +151,8 @@ class DiLoCo:
             self._script.save if is_restored else dict,
             lambda: [list(optimizer.state.values()) for optimizer in self._inner],
         )
-        self._timer, self._meter = self._peers.timer, self._peers.meter
+        self._timer = self._peers.timer
+        self._meter = self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
@@ -379,7 +381,8 @@ class DiLoCo:
             elif self._round.since < self._due and not rounds.wanted and not blocked:
                 return
             elif rounds.in_quorum and self._schedule.delay is None and not blocked:
-                self._round.scheduled, self._round.asked_for = self._round.since >= self._due, False
+                self._round.scheduled = self._round.since >= self._due
+                self._round.asked_for = False
                 self._round.stream = self._allocator.fingerprint()
                 rounds.gather()
             elif rounds.in_quorum:
@@ -400,7 +403,8 @@ class DiLoCo:
                 "the inner optimizer's parameters changed after local training was set up, and new "
                 "parameters would not be averaged; add all parameters, even frozen ones, before the setup"
             )
-        part, delay = self._round, self._schedule.delay
+        part = self._round
+        delay = self._schedule.delay
         if not self._rounds.under_way:
             part.scheduled = self._round.since >= self._due and not self._syncing
             part.asked_for = self._syncing > 0
@@ -421,7 +425,8 @@ class DiLoCo:
             reshard(self._modules)
             self._global.merge(fragment)
         if place.scheduled:
-            self._round.since, self._script.has_lent = 0, False
+            self._round.since = 0
+            self._script.has_lent = False
             self._follow_schedule()
             self._save_schedules()
         self._round.merged = place.number
@@ -452,7 +457,8 @@ class DiLoCo:
         The shared weights are loaded into the model. The learning rate schedulers are moved to the job's
         current step.
         """
-        self.last_round, healed = self._reported_place(), self._rounds.received
+        self.last_round = self._reported_place()
+        healed = self._rounds.received
         since = self._script.load()  # It may hold a peer's own weights, so the global ones come after it.
         self._take_global()
         self._round.since = self._rounds.ahead if since is None else since

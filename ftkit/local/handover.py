@@ -192,7 +192,8 @@ class Handover(Generic[T]):
 
         Training continues until all replicas are ready. The weights are copied only then.
         """
-        self.state, self.failed = RoundStage.GATHERING, False
+        self.state = RoundStage.GATHERING
+        self.failed = False
         self._ask(RoundRequest(capture=False))
 
     def offer(self, *, held: bool = False, firmly: bool = False) -> None:
@@ -231,7 +232,8 @@ class Handover(Generic[T]):
     def left(self) -> None:
         """Record that the quorum has ended and a new quorum is forming."""
         if self.state is RoundStage.COPYING:
-            self.state, self._request = RoundStage.RESTING, None
+            self.state = RoundStage.RESTING
+            self._request = None
         self.in_quorum, self.failed = False, self.under_way
 
     def joined(self, place: T, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
@@ -240,9 +242,14 @@ class Handover(Generic[T]):
         `committed` means that the last synchronization round was committed while this replica joined the
         quorum.
         """
-        self.in_quorum, self.place, self.ahead, self.wanted = True, place, ahead, wanted
+        self.in_quorum = True
+        self.place = place
+        self.ahead = ahead
+        self.wanted = wanted
         if received:  # an earlier capture is now obsolete
-            self.received, self.state, self._request = True, RoundStage.RESTING, None
+            self.received = True
+            self.state = RoundStage.RESTING
+            self._request = None
         elif committed:
             self.state = RoundStage.DONE
 
@@ -278,7 +285,8 @@ class Handover(Generic[T]):
 
     def take_request(self) -> RoundRequest:
         """Remove and return the training thread's pending request to synchronize."""
-        request, self._request = self._request, None
+        request = self._request
+        self._request = None
         assert request is not None, "a request is pending"
         return request
 

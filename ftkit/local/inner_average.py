@@ -27,7 +27,8 @@ class InnerAverage:
     def __init__(
         self, peers: Peers, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
-        self._peers, self._parameters = peers, parameters
+        self._peers = peers
+        self._parameters = parameters
         self._backward: int | None = None
         self.hooks = hook_gradients(parameters, self._arrived)
         self.hooks += [optimizer.register_step_pre_hook(self._before_step) for optimizer in optimizers]

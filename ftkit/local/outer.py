@@ -240,7 +240,8 @@ class GlobalParameters:
         contribute its parameter updates.
         """
         begin = len(self.fragments[fragment].parameters)
-        captures, values = self._pairs(fragment, self._own), self._pairs(fragment, self.values[fragment])
+        captures = self._pairs(fragment, self._own)
+        values = self._pairs(fragment, self.values[fragment])
         for (tensor, mine), (_, ours) in islice(zip(captures, values, strict=True), begin, None):
             mine.copy_(tensor)
             if not torch.isfinite(mine).all():
@@ -285,7 +286,8 @@ class GlobalParameters:
         sends the weights themselves, so it subtracts nothing. Returns False if the parameters contain NaN or
         infinity.
         """
-        values, lost = self.values[fragment], self._lost[fragment]
+        values = self.values[fragment]
+        lost = self._lost[fragment]
         own = self._own[: len(values)]
         own[: len(lost)] += lost
         if not self._averages:
@@ -301,7 +303,8 @@ class GlobalParameters:
         overwrite the second tensor with the values that it really sent.
         """
         size = self.values[fragment].numel()
-        mean, own = self._mean[:size], self._own[:size]
+        mean = self._mean[:size]
+        own = self._own[:size]
         if fraction:
             torch.mul(own, fraction, out=mean)
         else:  # multiplying by zero would turn infinities into NaN
@@ -326,7 +329,8 @@ class GlobalParameters:
         `rates` replace the learning rates of the script's outer optimizer.
         """
         values = self.values[fragment]
-        own, mean = self._own[: values.numel()], self._mean[: values.numel()]
+        own = self._own[: values.numel()]
+        mean = self._mean[: values.numel()]
         mean.div_(contributors)
         copies = (unchanged and self._alpha == 0.0) or not self._keep_overlap
         if not copies:

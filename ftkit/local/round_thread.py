@@ -119,7 +119,8 @@ class RoundThread:
         Any synchronization in progress here is abandoned, because it was based on the old weights.
         """
         self._round.load(state)
-        self._healed, self._stage = True, RoundStage.RESTING
+        self._healed = True
+        self._stage = RoundStage.RESTING
         self.inner.lacks = (
             False  # A checkpoint brings the script's state along. After a heal, it is set again.
         )
@@ -201,7 +202,8 @@ class RoundThread:
         self._request = self._request._replace(held=self._request.held and self._request.firmly)
         self.handover.tell(self.handover.left)
         if not self._handing_over and self._peers.in_group([self._peers.is_leaving()])[0]:
-            self._handing_over, self._asks = True, self._num_fragments
+            self._handing_over = True
+            self._asks = self._num_fragments
 
     def _ask(self, errand: Callable[[], None]) -> None:
         self.handover.tell(self.handover.asked, errand)

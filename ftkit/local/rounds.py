@@ -203,7 +203,8 @@ class FragmentRound:
         ]
         scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True)
         peers.leave_if_sick(self._num_dropped, shares_data=self._deals)
-        self.scheduled, self.asked_for = bool(scheduled), not not_all
+        self.scheduled = bool(scheduled)
+        self.asked_for = not not_all
         self._deals = self._allocator.agree(stream)
         if not peers.in_group([theirs != mine])[0]:
             self._differed = False

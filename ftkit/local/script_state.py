@@ -82,7 +82,8 @@ class ScriptState:
         """One DTensor of each sharding that the model and the state are known to have."""
         self.learn(list(model.parameters()))
         self._since = since
-        self._optimizers, self._outer = [*outer, *inner], outer
+        self._optimizers = [*outer, *inner]
+        self._outer = outer
         self.first_rates = [str(group.get("lr")) for group in groups_of(inner)]
         """The inner learning rates with which the job has started."""
         self.point = LoopPoint.OUTSIDE
@@ -151,10 +152,12 @@ class ScriptState:
 
     def load(self) -> int | None:
         """Load the received state, and return its steps since the last round, if they are known."""
-        lent, self.received = self.received, None
+        lent = self.received
+        self.received = None
         if lent is None or self._peers.inner is None:
             return None if lent is None else lent.get("since")
-        point, self._pending = LoopPoint(lent.get("point", LoopPoint.OUTSIDE)), None
+        point = LoopPoint(lent.get("point", LoopPoint.OUTSIDE))
+        self._pending = None
         is_elsewhere = point not in (LoopPoint.OUTSIDE, self.point)
         values = map_leaves(lent["state"], _without_tensor) if is_elsewhere else None
         with nullcontext() if self.point is LoopPoint.OUTSIDE else _keeping_loaders():

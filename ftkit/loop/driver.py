@@ -197,7 +197,8 @@ class Loops(Feature):
             self.warn(_SAVED_AFTER_BREAK)
         self._before_waiting = self._saved = None
         self._state.rewind.end()
-        self._last_tail_numbers, self._tail_numbers = self._tail_numbers, {}
+        self._last_tail_numbers = self._tail_numbers
+        self._tail_numbers = {}
         self.epoch_loaders.end_epoch()
         for callback in self.on_epoch:
             callback()
@@ -256,7 +257,8 @@ class Loops(Feature):
             if self._needs_example("steps"):
                 yield number - 1
             while runs and self._begin_step("steps", lambda: self._driver.current_step() >= number):
-                begun, before = self._step.passes.step, self.script.num_commits
+                begun = self._step.passes.step
+                before = self.script.num_commits
                 yield self._driver.current_step()
                 self.iterations.keep()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
@@ -270,7 +272,8 @@ class Loops(Feature):
 
         An iteration without an update counts when its step is committed, and runs again if the step fails.
         """
-        script, num_idle = self.script, 0
+        script = self.script
+        num_idle = 0
 
         def num_done() -> int:
             return self._driver.current_step() if script.num_iterations is None else script.num_iterations
@@ -279,7 +282,8 @@ class Loops(Feature):
             if self._needs_example("steps"):
                 yield number - 1
             while runs and self._begin_step("steps", lambda: num_done() >= number):
-                begun, iteration = self._step.passes.step, script.begin_iteration(num_done(), num_idle)
+                begun = self._step.passes.step
+                iteration = script.begin_iteration(num_done(), num_idle)
                 if not num_idle:
                     self._begin_iteration()
                 yield iteration
@@ -294,8 +298,10 @@ class Loops(Feature):
     @contextmanager
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
         """Enter a loop, and yield whether it may run. The outermost loop joins, and saves at its end."""
-        driver, script = self._driver, self.script
-        is_outermost, is_closed = not script.is_running, False
+        driver = self._driver
+        script = self.script
+        is_outermost = not script.is_running
+        is_closed = False
         self._step.passes.note_loop()
         self._watch.is_managed = True
         self._has_steps |= kind == "steps"
@@ -348,7 +354,8 @@ class Loops(Feature):
 
     def next_batch(self, source: BatchSource[T]) -> T | None:
         """Return the source's next batch, or None if its data loop must end. Begin a step if none runs."""
-        script, name = self.script, source.name
+        script = self.script
+        name = source.name
         if self._needs_example(name) and (example := source.example()) is not None:
             return example
         is_led = script.is_in_epoch or not source.repeats_steps
@@ -592,10 +599,12 @@ class Loops(Feature):
         self._last_tail_numbers = position.get("last_tail", {})
         self._lost = LostCalls(self.small, position.get("undone", {}))
         self._turns.load(position.get("updates"), position.get("updates_per_batch", []))
-        self._received_tail, self._saved = position.get("rewind"), None
+        self._received_tail = position.get("rewind")
+        self._saved = None
 
     def _protect_received(self) -> None:
-        tail, self._received_tail = self._received_tail, None
+        tail = self._received_tail
+        self._received_tail = None
         if tail is not None:
             self.small.adopt(tail)
         self._carry_out(self.script.receive(has_tail_mark=tail is not None))

@@ -22,7 +22,8 @@ class EpochLoaders:
     """The loaders that last for one epoch."""
 
     def __init__(self, script: Script, step: TrainingStep) -> None:
-        self._script, self._step = script, step
+        self._script = script
+        self._step = step
         self.in_use: dict[str, Stateful] = {}
         """The loaders that this script has trained on in its epoch, by name."""
         self._received: dict[str, Any] = {}
@@ -54,7 +55,8 @@ class EpochLoaders:
 
     def end_epoch(self) -> None:
         """Forget the loaders and their positions."""
-        self.in_use, self._received = {}, {}
+        self.in_use = {}
+        self._received = {}
 
     @contextmanager
     def collecting(self, *, has_joined: bool) -> Iterator[list[Feature]]:
@@ -73,7 +75,8 @@ class EpochLoaders:
         """Return the name of a loader on which the script trains. At first, give it the job's position."""
         name = next((name for name, one in self.in_use.items() if one is loader), f"new{len(self.in_use)}")
         if name not in self.in_use:
-            self.in_use[name], self.were_used = loader, True
+            self.in_use[name] = loader
+            self.were_used = True
             self._load(name)
         return name
 
@@ -90,7 +93,8 @@ class EpochLoaders:
     def detach_outdated(self) -> None:
         """Remove the features of an earlier epoch or quorum, which a joiner lacks. A step is beginning."""
         quorum = self._step.quorums.quorum
-        before, self._period = self._period, (self._script.epoch, quorum and quorum.id, self._step.begun_by)
+        before = self._period
+        self._period = (self._script.epoch, quorum and quorum.id, self._step.begun_by)
         while self._attached and before != self._period:
             self._step.quorums.features.remove(self._attached.pop())
 

@@ -73,7 +73,9 @@ class WriteHistory:
 def _frozen(parts: Sequence[object]) -> Iterator[Tensor]:
     trained: set[Tensor] = set()
     for optimizer in (part for part in parts if isinstance(part, torch.optim.Optimizer)):
-        own, state = parameters_of(optimizer), optimizer.state  # A GAN may freeze all until their turn.
+        # A GAN may freeze all until their turn.
+        own = parameters_of(optimizer)
+        state = optimizer.state
         trained.update([p for p in own if p.requires_grad or state.get(p)] or own)
     shapes = Counter(p.shape for p in trained if not is_lazy(p))
     for model in (part for part in parts if isinstance(part, nn.Module)):

@@ -166,11 +166,13 @@ class Iterations(Feature):
         self._drop_savepoint()
 
     def _drop_savepoint(self) -> None:
-        self._start, self._has_received_start = Savepoint(), False
+        self._start = Savepoint()
+        self._has_received_start = False
         self._release(is_kept=True)
 
     def _release(self, *, is_kept: bool) -> None:
-        enlisted, self._enlisted = self._enlisted, {}
+        enlisted = self._enlisted
+        self._enlisted = {}
         for end in enlisted:
             end(is_kept)
 
@@ -204,7 +206,8 @@ class Iterations(Feature):
         self._machine.receive()
         self._drop_savepoint()
         self._writes.forget_values()
-        self._has_received_start, self._was_healed = is_start, not is_start
+        self._has_received_start = is_start
+        self._was_healed = not is_start
 
     def on_heal(self) -> None:
         """Take a new savepoint if the peers will undo the remaining updates."""

@@ -23,7 +23,9 @@ class LoneExit:
 
     def __init__(self, state: StateRegistry, copy_ahead: CopyAhead, stop: Callable[[], None]) -> None:
         """`stop` raises an exception unless the script may go on."""
-        self._state, self._copy_ahead, self._stop = state, copy_ahead, stop
+        self._state = state
+        self._copy_ahead = copy_ahead
+        self._stop = stop
         self._hooks: ExitStack | None = None
 
     def watch(self, num_loops_left: int) -> None:
@@ -47,6 +49,7 @@ class LoneExit:
 
     def close(self) -> None:
         """Stop watching, for example because the script has entered a loop again."""
-        hooks, self._hooks = self._hooks, None
+        hooks = self._hooks
+        self._hooks = None
         if hooks is not None:
             hooks.close()

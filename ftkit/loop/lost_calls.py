@@ -27,7 +27,8 @@ class LostCalls:
 
     def before_undo(self, mark: Savepoint) -> None:
         """Remember the schedulers, which are about to return to `mark`, if they have got an unusual call."""
-        before, now = mark.export(), self._small.savepoint(only_schedules=True).export()
+        before = mark.export()
+        now = self._small.savepoint(only_schedules=True).export()
         called = _differing(before, now)
         usual = _differing(self._before_commit.export(), before) if self._before_commit else set()
         if unusual := called - usual - {*self.undone.get("unusual", ())}:
@@ -42,7 +43,8 @@ class LostCalls:
         """Apply the calls that the repeated step has not made. Call this when the script asks for a batch."""
         if not self.undone.get("is_repeated"):
             return
-        undone, self.undone = self.undone, {}
+        undone = self.undone
+        self.undone = {}
         before, after = undone["before"], undone["after"]
         now = self._small.savepoint(only_schedules=True).export()
         if {*undone["unusual"]} <= (called := _differing(before, now)):

@@ -23,7 +23,8 @@ _OVERRUN = (
 
 def steps_left(scheduler: Any) -> float:
     """Return how often a scheduler may still step if it declares its own plan, and otherwise infinity."""
-    total, taken = getattr(scheduler, "total_steps", None), getattr(scheduler, "last_epoch", None)
+    total = getattr(scheduler, "total_steps", None)
+    taken = getattr(scheduler, "last_epoch", None)
     return total - taken if isinstance(total, int) and isinstance(taken, int) and total > 0 else math.inf
 
 
@@ -108,18 +109,21 @@ class Pace:
 
     def abort(self) -> None:
         """Forget the batches of a step that has failed."""
-        self._batches, self._num_beyond = [], 0
+        self._batches = []
+        self._num_beyond = 0
 
     def commit(self) -> None:
         """Count a committed step, and set `waits`. Further updates on the same batches change nothing."""
         if not self._batches:
             return
-        last, num_beyond = self._batches[-1], self._num_beyond
+        last = self._batches[-1]
+        num_beyond = self._num_beyond
         number, planned, is_last, later_epochs, due = last
         self._per_step = max(self._per_step, len(self._batches))
         if is_last and len(self._batches) < self._per_step:
             self._rest = Rest.STEPPED
-            self._ahead, self._num_doubted = self._ahead - self._num_doubted, 0
+            self._ahead = self._ahead - self._num_doubted
+            self._num_doubted = 0
         elif number < self._per_step:
             self._rest = Rest.CARRIED
         self.abort()

@@ -108,7 +108,8 @@ class Savepoint:
 
     def equals(self, state: Any) -> bool:
         """Return whether `state` has exactly the values that the last state had when it was added."""
-        waiting, seen = [(self._states[-1][0], state)], set()
+        waiting = [(self._states[-1][0], state)]
+        seen = set()
         while waiting:
             before, now = waiting.pop()
             if type(before) is not type(now):

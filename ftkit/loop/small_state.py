@@ -17,7 +17,8 @@ from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, sa
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """The keys of a parameter group that schedules change."""
-_MANY_BYTES, _MANY_COPIES = 256 << 20, 5000
+_MANY_BYTES = 256 << 20
+_MANY_COPIES = 5000
 _SLOW = (
     "each step copies the dicts in `state`, so that it can be undone, and they now hold %d containers and "
     "tensors with %d MiB. To save that time and memory, keep a history as a list of numbers, and keep values "
@@ -79,7 +80,8 @@ class SmallState:
 
     def savepoint(self, *, only_schedules: bool = False) -> Savepoint:
         """Return a savepoint of the state, and warn once if that slows the steps down."""
-        state, found = self._save(only_schedules=only_schedules), Savepoint()
+        state = self._save(only_schedules=only_schedules)
+        found = Savepoint()
         for number, item in enumerate(self._schedules):
             if not is_scheduler(item):  # A metric replaces its totals, and its lists grow in each step.
                 found.add(state["items"].get(f"/{number}"), below=0)

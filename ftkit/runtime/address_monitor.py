@@ -38,8 +38,10 @@ class AddressMonitor:
         move: Callable[[Address], None],
     ) -> None:
         """Start the thread. `waits()` must return True while this rank is waiting to join the job."""
-        self._rule, self._address = rule, address
-        self._waits, self._move = waits, move
+        self._rule = rule
+        self._address = address
+        self._waits = waits
+        self._move = move
         self._own = [host for host in address if is_assigned(host)]
         self._problem = ""
         self._stop = threading.Event()

@@ -33,7 +33,8 @@ class LoneKeeper(KeeperClient):
 
     def meet_ranks(self, store: Store, rendezvous: str) -> None:
         """Agree through `store` with the other ranks, which connect to each other at `rendezvous`."""
-        self._store, self._rendezvous = store, rendezvous
+        self._store = store
+        self._rendezvous = rendezvous
         self._incarnation = self._agree("incarnation", self._incarnation)
 
     def _agree(self, key: str, value: str) -> str:

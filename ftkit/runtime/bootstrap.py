@@ -152,7 +152,8 @@ class Bootstrap:
         The rendezvous store restarts at that address. The keeper then announces the new
         addresses of the store and the transport to the other replicas.
         """
-        before, self._transport_address = self.store, transport_address
+        before = self.store
+        self._transport_address = transport_address
         if before is not None:
             self.store = RendezvousStore(*address)
             before.close()
@@ -271,7 +272,8 @@ class Bootstrap:
         question = AskSetup(self._settings.group_rank, self._num_barriers, self.planned_replicas(), run)
         if value is not None:
             question = msgspec.structs.replace(question, broadcast=next(self._broadcasts), value=value)
-        began, report_s = time.monotonic(), _REPORT_S
+        began = time.monotonic()
+        report_s = _REPORT_S
         while (status := self.keeper.ask_setup(self._address or self.keeper.address(), question)).waits_for:
             waited_s = time.monotonic() - began
             if waited_s > report_s:

@@ -172,12 +172,14 @@ class Engine:
 
     def _open(self, pg: ProcessGroup | None, transport: Transport | None, user_data: dict[str, str]) -> None:
         """Create the components in the order of their dependencies."""
-        settings, opened = self.settings, self.opened
+        settings = self.settings
+        opened = self.opened
         start_reporting(settings, self.timeline, partial(_position, weakref.ref(self)), opened)
         self.mailbox = Mailbox()
         address = Address(settings.bind, settings.advertise)
         settings.address_rule.find(address)  # It raises ConfigError if this host has no such address.
-        is_ours, transport = transport is None, transport or self._default_transport()
+        is_ours = transport is None
+        transport = transport or self._default_transport()
         opened.callback(transport.close)
         self.bootstrap = Bootstrap(
             settings,
@@ -273,7 +275,9 @@ class Engine:
 
     def _add_features(self) -> None:
         """Add ftkit's own features to the step, in the order in which they are called."""
-        features, step, num_ranks = self.step.quorums.features, self.step, self.settings.group_world_size
+        features = self.step.quorums.features
+        step = self.step
+        num_ranks = self.settings.group_world_size
         features.add(self.copy_ahead, self.rehearsal)
         self._batch_check = BatchCheck(
             self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader

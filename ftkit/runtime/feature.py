@@ -209,7 +209,8 @@ class Features:
     def add(self, *features: Feature, after: Feature | None = None) -> None:
         """Add features, which are called directly after the feature `after`, or after all earlier ones."""
         at = len(self._all) if after is None else self._all.index(after) + 1
-        self._all, self._users = [*self._all[:at], *features, *self._all[at:]], {}
+        self._all = [*self._all[:at], *features, *self._all[at:]]
+        self._users = {}
 
     def add_idle(self, feature: Feature) -> None:
         """Save and load the entries of a feature that takes no part in this run's steps."""
@@ -217,7 +218,8 @@ class Features:
 
     def remove(self, feature: Feature) -> None:
         """Remove a feature, if it is present."""
-        self._all, self._users = [other for other in self._all if other is not feature], {}
+        self._all = [other for other in self._all if other is not feature]
+        self._users = {}
 
     def using(self, hook: Callable[..., object]) -> tuple[Feature, ...]:
         """Return the features that override `hook`, such as `Feature.ballot`. Most features override few."""

@@ -15,11 +15,12 @@ from ftkit.keeper.sealing import seal, unseal
 def send(store: Store, key: str, secret: str, value: bytes, num_ranks: int) -> None:
     """Store `value` for the other ranks. Without a secret, wait until each has called `receive`."""
     store.set(key, secret and seal(secret, value, key.encode()))
-    for rank in () if secret else range(1, num_ranks):
-        own = X25519PrivateKey.generate()
-        theirs = store.get(f"{key}/{rank}").decode()
-        store.delete_key(f"{key}/{rank}")  # torchrun's store may outlive these processes.
-        store.set(f"{key}/{theirs}", f"{_public(own)} {seal(_agreed(own, theirs), value, key.encode())}")
+    if not secret:
+        for rank in range(1, num_ranks):
+            own = X25519PrivateKey.generate()
+            theirs = store.get(f"{key}/{rank}").decode()
+            store.delete_key(f"{key}/{rank}")  # torchrun's store may outlive these processes.
+            store.set(f"{key}/{theirs}", f"{_public(own)} {seal(_agreed(own, theirs), value, key.encode())}")
 
 
 def receive(store: Store, key: str, secret: str, rank: int) -> bytes:

@@ -31,7 +31,8 @@ class Notice(Feature):
     """One rank's preemption notice. The watchdog's thread decides, because the script may be in a pause."""
 
     def __init__(self, step: TrainingStep, checkpoints: Checkpointer | None) -> None:
-        self._step, self._checkpoints = step, checkpoints
+        self._step = step
+        self._checkpoints = checkpoints
         self._pipe = launch_pipe()[0]
         self._length_s = step.quorums.settings.sigterm_notice
         told = read_deadline(self._pipe)
@@ -43,7 +44,8 @@ class Notice(Feature):
         self._signal = ""
         self._has_told_keeper = False
         self._heard_at = self._saves_since = math.inf
-        self._number, self._stepped_at = 0, math.inf
+        self._number = 0
+        self._stepped_at = math.inf
         self._steps: deque[float] = deque(maxlen=16)
         """The seconds between the latest committed steps, or rounds of local training."""
 
@@ -66,11 +68,13 @@ class Notice(Feature):
 
     def on_tick(self) -> None:
         """Measure the steps, warn once if a notice would be too short, and act on a notice."""
-        now, number = time.monotonic(), self._step.rank.version.step
+        now = time.monotonic()
+        number = self._step.rank.version.step
         if number != self._number:
             if self._number > 0:
                 self._steps.append(now - self._stepped_at)
-            self._number, self._stepped_at = number, now
+            self._number = number
+            self._stepped_at = now
         step_s = min(sorted(self._steps)[-2:], default=None)  # The longest may contain a validation.
         took_s = self._checkpoints and self._checkpoints.schedule.took_s
         if step_s and took_s and step_s + took_s > self._warns_above_s:
@@ -117,7 +121,8 @@ class Notice(Feature):
         if schedule is not None:
             schedule.hear_notice(holds_back=bool(is_last) and act is not Act.SAVE)
             if act is Act.SAVE and self._saves_since == math.inf:
-                schedule.requested, self._saves_since = True, now
+                schedule.requested = True
+                self._saves_since = now
         if act is Act.LEAVE:
             logger.info("leaving %.1f s after %s, with %s", now - self._heard_at, self._signal, times)
             self.leave()

@@ -185,7 +185,8 @@ def check_private_names(framework: str, package: str | None = None) -> None:
         for name in _missing_from(package + place, names.split())
     ]
     if missing:
-        project, installed = framework.partition(".")[0], importlib.import_module(package.partition(".")[0])
+        project = framework.partition(".")[0]
+        installed = importlib.import_module(package.partition(".")[0])
         raise ConfigError(
             f"ftkit relies on {', '.join(missing)}, which {installed.__name__} {installed.__version__} "
             f"lacks. ftkit was tested with {project} {TESTED[project]}; install that, or a newer ftkit"

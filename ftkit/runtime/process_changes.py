@@ -44,7 +44,9 @@ class Patch:
     """A wrapper around a library's method, which is installed while at least one manager needs it."""
 
     def __init__(self, owner: object, name: str, wrap: Callable[[Any], object]) -> None:
-        self._owner, self._name, self._wrap = owner, name, wrap
+        self._owner = owner
+        self._name = name
+        self._wrap = wrap
         self._num_holders = 0
         self._original: object = None
         self._wrapper: object = None
@@ -76,12 +78,13 @@ def replace_handler(number: int, ours: Disposition) -> None:
 
 def restore_handler(ours: Disposition) -> None:
     """Undo `replace_handler`, unless the script has installed another handler since, or Python forbids it."""
-    for entry in _handlers[::-1] if is_main_thread() else ():
-        number, handler, before = entry
-        if handler is ours:
-            if signal.getsignal(number) is ours:
-                signal.signal(number, before)
-            _handlers.remove(entry)
+    if is_main_thread():
+        for entry in _handlers[::-1]:
+            number, handler, before = entry
+            if handler is ours:
+                if signal.getsignal(number) is ours:
+                    signal.signal(number, before)
+                _handlers.remove(entry)
 
 
 def is_main_thread() -> bool:

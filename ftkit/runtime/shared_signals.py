@@ -31,7 +31,9 @@ class SharedSignals(Feature):
         self, leave: Callable[[], None], save: Callable[[], None], trains: Callable[[], bool]
     ) -> None:
         """`leave` and `save` take effect at the next step boundary, and `trains` says whether one follows."""
-        self._leave, self._save, self._trains = leave, save, trains
+        self._leave = leave
+        self._save = save
+        self._trains = trains
         self._pid = os.getpid()
         self._postponed: Callable[[], object] | None = None
         self._asked_at = 0.0
@@ -39,12 +41,13 @@ class SharedSignals(Feature):
     def install(self, opened: ExitStack) -> None:
         """Wrap the handlers until `opened` is closed."""
         opened.callback(self.resume)  # Training may end or fail before the replica has left.
-        for number in signal.valid_signals() if is_main_thread() else ():
-            theirs = signal.getsignal(number)
-            if callable(theirs) and (number == signal.SIGTERM or _requeues(theirs)):
-                ours = partial(self._handle, theirs)
-                replace_handler(number, ours)
-                opened.callback(restore_handler, ours)
+        if is_main_thread():
+            for number in signal.valid_signals():
+                theirs = signal.getsignal(number)
+                if callable(theirs) and (number == signal.SIGTERM or _requeues(theirs)):
+                    ours = partial(self._handle, theirs)
+                    replace_handler(number, ours)
+                    opened.callback(restore_handler, ours)
 
     @contextmanager
     def during(self, phase: Phase, *, in_step: bool) -> Iterator[None]:
@@ -55,7 +58,8 @@ class SharedSignals(Feature):
 
     def resume(self) -> None:
         """Do what a handler has been kept from doing."""
-        postponed, self._postponed = self._postponed, None
+        postponed = self._postponed
+        self._postponed = None
         if postponed is not None:
             postponed()
 
@@ -73,7 +77,8 @@ class SharedSignals(Feature):
     def _postpone(self, act: Callable[[], object]) -> None:
         """Leave the job before `act` runs. After a second notice, or in a forked child, it runs at once."""
         if self._postponed is None:
-            self._postponed, self._asked_at = act, time.monotonic()
+            self._postponed = act
+            self._asked_at = time.monotonic()
         if os.getpid() == self._pid and self._trains() and not is_second_request(self._asked_at):
             self._leave()
         else:

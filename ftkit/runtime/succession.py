@@ -36,7 +36,8 @@ class Succession:
         self._standing = standing
         self._writer = writer
         self._script = script
-        self._membership, self._store = membership, store
+        self._membership = membership
+        self._store = store
         self._asked_in = self._missed_in = -1
         """The attempts at a step in which the script has last asked, and in which the ranks did not meet."""
         self._num_questions = 0
@@ -66,7 +67,8 @@ class Succession:
 
         Only ranks that know of a death communicate. They give up if another rank has asked too early to know.
         """
-        attempt, settings = self._step.passes.step, self._step.quorums.settings
+        attempt = self._step.passes.step
+        settings = self._step.quorums.settings
         self._num_questions = self._num_questions + 1 if attempt == self._asked_in else 1
         self._asked_in = attempt
         if attempt == self._missed_in or not self.includes_rank() or self._standing.is_left_out():

@@ -44,7 +44,8 @@ logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.5
 """For how many seconds a leaving replica must have been between two steps before it saves."""
-MEET_S, MEETINGS = 1.0, 8
+MEET_S = 1.0
+MEETINGS = 8
 """For how many seconds a rank waits for the other ranks of its group, and before how many batches."""
 
 
@@ -72,7 +73,8 @@ class ValidationSave(Feature):
         self._num_ranks = step.quorums.settings.group_world_size
         self._since = math.inf
         """The time at which this replica was first seen between two steps although it wants to leave."""
-        self._tried, self._meetings = BROKEN, 0
+        self._tried = BROKEN
+        self._meetings = 0
         self._hooks: list[RemovableHandle] = []
         self._watched: list[torch.Tensor] = []
         self._stacks = Stacks([])
@@ -149,7 +151,8 @@ class ValidationSave(Feature):
 
     def stop(self) -> None:
         """Remove the hooks."""
-        self._since, self._meetings = math.inf, 0
+        self._since = math.inf
+        self._meetings = 0
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -171,7 +174,8 @@ class ValidationSave(Feature):
         if is_batch:
             self._before_batch()
         elif self._watched and self._is_idle and self._step.rank.role is Role.MEMBER:
-            rewind, is_trained = self._state.rewind, not self._are_weights_replaced()
+            rewind = self._state.rewind
+            is_trained = not self._are_weights_replaced()
             self._streams.begin_tail()
             rewind.mark(lambda: rewind.is_interrupted and is_trained)
 

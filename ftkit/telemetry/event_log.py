@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 
 FOLDER = "events"
 """The name of the log's folder in `checkpoint_dir`."""
-DIRECTORY_BYTES, ETCD_BYTES = 18_000_000, 2_000_000
+DIRECTORY_BYTES = 18_000_000
+ETCD_BYTES = 2_000_000
 """The sizes above which the log loses its oldest files."""
 
 ID_LENGTH = 8
@@ -41,7 +42,8 @@ _BATCH_BYTES = 500_000
 _FAN_IN = 16
 """How many small files of one level are merged."""
 _MOST_PENDING = 20_000
-_GATHER_S, _RETRY_S = 0.2, 2.0
+_GATHER_S = 0.2
+_RETRY_S = 2.0
 """The waits between two writes, and after a failure."""
 
 
@@ -127,7 +129,8 @@ def decode(contents: Iterable[bytes]) -> tuple[list[Event], int]:
 
     A last line without its line break is ignored, because its writer is still at work or has been killed.
     """
-    events, num_unreadable = [], 0
+    events = []
+    num_unreadable = 0
     for line in dict.fromkeys(line for content in contents for line in content.split(b"\n")[:-1]):
         try:
             events.append(_DECODER.decode(line))
@@ -176,7 +179,8 @@ def _first(files: list[_File], num_bytes: int) -> list[_File]:
 
 def write(folder: Folder, events: Sequence[Event], level: int = 0) -> int:
     """Store events, of which the last is the newest, as one file. Return its size."""
-    content, time = _ENCODER.encode_lines(events), max(0, int(events[-1].time * 1e3))
+    content = _ENCODER.encode_lines(events)
+    time = max(0, int(events[-1].time * 1e3))
     digest = hashlib.blake2b(content, digest_size=6).hexdigest()
     folder.write(f"{FOLDER}/v1-{level}-{time:013}-{digest}.ndjson", [content])
     return len(content)
@@ -228,7 +232,8 @@ class LogWriter:
         at a job's start, while a peer still creates the directory. Other messages report the outages of etcd.
         """
         self._level = logging.WARNING if warns else logging.INFO
-        self._open_folder, self._limit = open_folder, limit
+        self._open_folder = open_folder
+        self._limit = limit
         self._pending: list[Event] = []
         self._closed = threading.Event()
         self._has_news = threading.Event()

@@ -77,7 +77,8 @@ def use_json(origin: Origin, *, stdout: bool) -> None:
     formats. A second call changes only `origin`, the fields that identify the process in each line.
     """
     global _origin
-    is_first, _origin = _origin is None, origin
+    is_first = _origin is None
+    _origin = origin
     if not is_first:
         return
     streams = (sys.stderr, sys.__stderr__, sys.stdout, sys.__stdout__)
@@ -139,7 +140,8 @@ class _Lines:
     """A replacement for `sys.stdout` or `sys.stderr` that wraps each line of text in a JSON object."""
 
     def __init__(self, stream: TextIO, name: str) -> None:
-        self._stream, self._name = stream, name
+        self._stream = stream
+        self._name = name
         self._unfinished = threading.local()
 
     def __getattr__(self, name: str) -> Any:

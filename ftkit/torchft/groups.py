@@ -224,7 +224,8 @@ class ProcessGroupWrapper(ProcessGroup):
 
     def reconfigure(self, opts: Any) -> dist.Work:
         """Connect the members whose handles `opts` lists, and return when they have connected."""
-        own, handles = self.get_reconfigure_handle(), opts.handles
+        own = self.get_reconfigure_handle()
+        handles = opts.handles
         if not isinstance(handles, list) or own not in handles:
             raise ConfigError("reconfigure needs the list of all members' handles, including this group's")
         address = f"{json.loads(handles[0])['store']}/{opts.uuid}"
@@ -263,7 +264,8 @@ class ProcessGroupWrapper(ProcessGroup):
     def shutdown(self) -> None:
         """Close the connections to the peers. The group may be configured again."""
         self._group.abort("the process group is shut down")
-        store, self._store = self._store, None
+        store = self._store
+        self._store = None
         if store is not None:
             store.close()
 
@@ -378,7 +380,8 @@ def give_to(manager: Owner, group: object) -> None:
     """Tell one of torchft's groups, and the groups that it wraps, which manager configures them."""
     while isinstance(group, ProcessGroupWrapper):
         warn_of_overrides(group, "its manager uses the connections directly")
-        group._manager, group = manager, group.parent
+        group._manager = manager
+        group = group.parent
 
 
 def unwrapped(group: Any) -> Any:

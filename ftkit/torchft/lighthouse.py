@@ -36,7 +36,8 @@ class LighthouseServer:
     ) -> None:
         if (join_timeout_ms, quorum_tick_ms, heartbeat_timeout_ms) != (None, None, None):
             logger.warning("the lighthouse's times have no effect; set FTKIT_JOIN_TIMEOUT or FTKIT_LEASE_TTL")
-        opened, etcd = ExitStack(), child_environment().get("FTKIT_ETCD", "embedded")
+        opened = ExitStack()
+        etcd = child_environment().get("FTKIT_ETCD", "embedded")
         self._close = weakref.finalize(self, opened.close)
         if etcd == "embedded":
             (etcd,) = opened.enter_context(Embedded()).endpoints

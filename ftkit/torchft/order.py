@@ -76,7 +76,8 @@ class EarlyForward:
 
     def stop(self) -> None:
         """Remove the hook."""
-        hook, self._hook = self._hook, None
+        hook = self._hook
+        self._hook = None
         if hook is not None:
             hook.remove()
 

@@ -26,7 +26,9 @@ def meet_at_store(given: Mapping[str, Any]) -> Iterator[dict[str, object]]:
         return
     known = {field.name: given[field.name] for field in FIELDS if field.name in given}
     settings = Settings.resolve(**known | {"transport": None})
-    host, port, rank = settings.master_addr, settings.master_port, settings.group_rank
+    host = settings.master_addr
+    port = settings.master_port
+    rank = settings.group_rank
     if settings.group_world_size == 1 or host is None or port is None:
         yield {}
         return

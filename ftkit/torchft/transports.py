@@ -140,7 +140,9 @@ class HTTPTransport(_Setting, Generic[T]):
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop serving. A manager closes its own transport."""
-        server, self._server, self._last = self._server, None, None
+        server = self._server
+        self._server = None
+        self._last = None
         if server is not None:
             server.close()
 
@@ -196,7 +198,8 @@ class PGTransport(HTTPTransport[T]):
         self, dst_ranks: Sequence[int], step: int, state_dict: T, timeout: timedelta | None = None
     ) -> None:
         """Send a state to these ranks of the group, and return when all have it."""
-        limit_s, name = self._seconds(timeout), secrets.token_hex(8)
+        limit_s = self._seconds(timeout)
+        name = secrets.token_hex(8)
         with self._over_group(self._serving(), name):
             super().send_checkpoint(dst_ranks, step, state_dict)
             try:

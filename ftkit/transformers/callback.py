@@ -75,7 +75,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
             check_private_names("trl")
         check_training_arguments(args)
         check_accelerator(trainer.accelerator)
-        train, save_model = trainer.train, trainer.save_model
+        train = trainer.train
+        save_model = trainer.save_model
         main = MainProcess(trainer)
 
         @wraps(train)
@@ -88,7 +89,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
             if agree(trainer.is_world_process_zero()):
                 save_model(*args, **kwargs)
 
-        trainer.train, trainer.save_model = train_on_replicas, save_on_writer
+        trainer.train = train_on_replicas
+        trainer.save_model = save_on_writer
         trainer.hyperparameter_search = partial(self._search, trainer.hyperparameter_search)
         trainer.is_world_process_zero = lambda: trainer.state.is_world_process_zero
         for name, wrapper in WRAPPED.items():

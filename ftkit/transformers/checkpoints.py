@@ -58,7 +58,8 @@ def _replaced(trainer: Any, position: dict[str, Any]) -> Iterator[Path]:
     """Yield the folder for the current step's checkpoint, and only afterwards delete older checkpoints."""
     args = trainer.args
     folder = folder_of(args, trainer.state.global_step)
-    backup, limit = _backup_of(folder), args.save_total_limit
+    backup = _backup_of(folder)
+    limit = args.save_total_limit
     if is_finished(folder):
         shutil.rmtree(backup, ignore_errors=True)
         try:

@@ -30,7 +30,8 @@ def routed(trainer: Any, processes: Processes) -> Iterator[None]:
         "pad_across_processes": processes.pad_across_processes,
         "reduce": lambda tensor, reduction="mean", scale=1.0: processes.reduce(tensor, reduction),
     }
-    accelerator, prepare = trainer.accelerator, trainer.accelerator.prepare_model
+    accelerator = trainer.accelerator
+    prepare = trainer.accelerator.prepare_model
     methods = {name: getattr(processes, name) for name in _METHODS}
     # The evaluation mode only keeps Accelerate from wrapping the model in DDP.
     methods["prepare_model"] = lambda model, device_placement=None, **_: prepare(

@@ -48,10 +48,14 @@ class PromptBatches:
     """
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
-        self._manager, self._runtime = manager, loader_interface(manager)
-        self._trainer, self._loader, self._processes = trainer, loader, processes
+        self._manager = manager
+        self._runtime = loader_interface(manager)
+        self._trainer = trainer
+        self._loader = loader
+        self._processes = processes
         args = trainer.args
-        self._rank, self._ranks = manager.settings.group_rank, manager.settings.group_world_size
+        self._rank = manager.settings.group_rank
+        self._ranks = manager.settings.group_world_size
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
@@ -62,7 +66,8 @@ class PromptBatches:
         """
         self._position = dict(self._committed)
         self._reader: Iterator[Any] = iter(())
-        self._reader_epoch, self._num_read = -1, 0
+        self._reader_epoch = -1
+        self._num_read = 0
         self._read: dict[tuple[int, int], Any] = {}
         """A cache of the batches that were read from the loader, keyed by epoch and index.
 
@@ -103,7 +108,8 @@ class PromptBatches:
             ConfigError: the dataset has too few prompts for the replicas.
         """
         self._manager.start_step()
-        members, position = self._runtime.step_members(), self._position
+        members = self._runtime.step_members()
+        position = self._position
         if position == self._committed:
             self._trainer._step = position["count"]
         if self._must_restore:
@@ -123,7 +129,8 @@ class PromptBatches:
     def _batch(self, epoch: int, index: int) -> Any:
         """Return the prompt batch at `index` in `epoch`, or None if the epoch ends before that index."""
         while self._reader_epoch < epoch:
-            self._reader_epoch, self._num_read = self._reader_epoch + 1, 0
+            self._reader_epoch = self._reader_epoch + 1
+            self._num_read = 0
             if hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(self._reader_epoch)
             self._reader = islice(self._loader, self._rank, None, self._repeats * self._ranks)
@@ -172,18 +179,21 @@ class PromptBatches:
         usable = len(self._completions) == size and NOTHING not in self._completions
         own = self._completions[rank] if usable else None
         self._trainer._buffered_inputs = own and decode(own, self._trainer.args.device)
-        self._must_restore, self._has_generated = False, not usable
+        self._must_restore = False
+        self._has_generated = not usable
 
     def _commit(self) -> None:
         if self._has_generated or self._position["count"] % self._repeats == 0:
             self._completions = self._new_completions or []
-        self._new_completions, self._has_generated = None, False
+        self._new_completions = None
+        self._has_generated = False
         self._committed = dict(self._position)
         self._read = {key: batch for key, batch in self._read.items() if self._is_needed(*key)}
 
     def _rewind(self) -> None:
         self._position = dict(self._committed)
-        self._new_completions, self._must_restore = None, True
+        self._new_completions = None
+        self._must_restore = True
 
     def _live_state(self) -> dict[str, Any]:
         completions = [torch.frombuffer(bytearray(each), dtype=torch.uint8) for each in self._completions]

@@ -20,7 +20,8 @@ class StepLimits:
     """Tracks how many steps one call of `Trainer.train()` should run, and whether it has finished."""
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
-        self._manager, self._trainer = manager, trainer
+        self._manager = manager
+        self._trainer = trainer
         self._arguments = [trainer.args.max_steps, trainer.args.num_train_epochs]
         self._totals = trainer.state.max_steps, trainer.state.num_train_epochs
         self._has_finished = False
@@ -35,7 +36,8 @@ class StepLimits:
 
     def go_on(self) -> bool:
         """Record that training continues, and return whether it does so from the end of a finished run."""
-        was_extended, self._is_extended = self._is_extended, False
+        was_extended = self._is_extended
+        self._is_extended = False
         return was_extended
 
     def finish(self) -> None:
@@ -68,14 +70,16 @@ class StepLimits:
         Call this method after loading `TrainerState`, which contains the saved total.
         """
         check_ranks(self._manager, saved)
-        state, replicas = self._trainer.state, self._manager.planned_replicas()
+        state = self._trainer.state
+        replicas = self._manager.planned_replicas()
         has_same_arguments = list(saved["arguments"]) == self._arguments
         self._has_finished = saved["finished"] and has_same_arguments
         self._is_extended = saved.get("extended", False) or (saved["finished"] and not has_same_arguments)
         if self._has_finished:
             return
         if has_same_arguments and saved["replicas"] == replicas:
-            edits, steps = state_of(self._manager).edits, self._totals[0]
+            edits = state_of(self._manager).edits
+            steps = self._totals[0]
             if edits is None or saved.get("steps", steps) == steps:
                 return
             edits.append(f"the data makes {steps} steps instead of {saved['steps']}")

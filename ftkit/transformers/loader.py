@@ -40,7 +40,9 @@ class EpochLoader(LoaderProxy):
     """
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
-        self._manager, self._trainer, self._processes = manager, trainer, processes
+        self._manager = manager
+        self._trainer = trainer
+        self._processes = processes
         self._loader = loader
         self.batches: Any
         self.runner = DrawnParts(manager, trainer, processes)

@@ -22,7 +22,8 @@ class Loggers(ExitStack):
 
     def __init__(self, trainer: Any) -> None:
         super().__init__()
-        self._trainer, kinds = trainer, tuple(INTEGRATION_TO_CALLBACK.values())
+        self._trainer = trainer
+        kinds = tuple(INTEGRATION_TO_CALLBACK.values())
         self.callbacks = [one for one in trainer.callback_handler.callbacks if isinstance(one, kinds)]
         self._silenced: list[Any] = []
 
@@ -34,7 +35,8 @@ class Loggers(ExitStack):
 
     def follow(self, *, is_writer: bool) -> None:
         """Begin the training for the loggers of a new writer, or close a wandb run for its successor."""
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
         if is_writer and self._silenced:
             self.close()
             with patched(handler, callbacks=self._silenced):

@@ -19,7 +19,8 @@ class _JobView:
     """Accelerate's state as `TrainingArguments` reads it, with this process's rank in the whole job."""
 
     def __init__(self, state: Any) -> None:
-        self.real, self.process_index = state, state.process_index
+        self.real = state
+        self.process_index = state.process_index
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.real, name)
@@ -55,14 +56,16 @@ class MainProcess:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, state = trainer, trainer.args.distributed_state
+        self._trainer = trainer
+        state = trainer.args.distributed_state
         self._view = trainer.args.distributed_state = _JobView(getattr(state, "real", state))
         self._waiting: list[Any] = []
         """The callbacks that have asked for the main process in `on_train_begin`, and were told no."""
 
     def set_rank(self, rank: int) -> None:
         """Take this rank in the job. Rank 0 is the writer, which alone prints, also on a shared host."""
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = self._trainer.state
         self._view.process_index = rank
         state.is_world_process_zero = state.is_local_process_zero = rank == 0
         if rank == 0 and self._waiting:
@@ -79,13 +82,15 @@ class MainProcess:
         self._waiting = []
         self.set_rank(self._view.process_index)
         with ExitStack() as patches:
-            for callback in self._trainer.callback_handler.callbacks if self._view.process_index else ():
-                watch = partial(self._watch, callback, callback.on_train_begin)
-                patches.enter_context(patched(callback, on_train_begin=watch))
+            if self._view.process_index:
+                for callback in self._trainer.callback_handler.callbacks:
+                    watch = partial(self._watch, callback, callback.on_train_begin)
+                    patches.enter_context(patched(callback, on_train_begin=watch))
             return method(*args, **kwargs)
 
     def _watch(self, callback: Any, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        rank, flag = _Watched(self._view.process_index), _Watched(False)
+        rank = _Watched(self._view.process_index)
+        flag = _Watched(False)
         flags = patched(self._trainer.state, is_world_process_zero=flag, is_local_process_zero=flag)
         with flags, patched(self._view, process_index=rank):
             result = hook(*args, **kwargs)

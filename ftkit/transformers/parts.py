@@ -41,7 +41,9 @@ class DrawnParts:
         """Call `training_step` for the parts of the next draw, and return this rank's share of the loss."""
         if not self.drawn:
             return method(model, inputs, *args, **kwargs)
-        parts, accelerator, losses = self.drawn.pop(0), self._trainer.accelerator, []
+        parts = self.drawn.pop(0)
+        accelerator = self._trainer.accelerator
+        losses = []
         parts.members[-1].batch = inputs
         gather = partial(self._gather_own, accelerator.gather_for_metrics)
         # The Trainer multiplies a loss per token by the number of processes.

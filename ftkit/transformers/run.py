@@ -62,7 +62,9 @@ class TrainCall:
 
     def __init__(self, manager: Manager, trainer: Any, main: MainProcess) -> None:
         self._main = main
-        self._manager, self._runtime, self._trainer = manager, adapter_interface(manager), trainer
+        self._manager = manager
+        self._runtime = adapter_interface(manager)
+        self._trainer = trainer
         # Before its first step, a replica cannot know whether its peers are setting up or already training.
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
         self._failure = LoadFailure()
@@ -161,7 +163,8 @@ class TrainCall:
         From now on, gradients are averaged across replicas. A replica that joins receives the Trainer's
         state.
         """
-        manager, trainer = self._manager, self._trainer
+        manager = self._manager
+        trainer = self._trainer
         self._has_begun = True
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
         options = {} if trainer.is_fsdp_enabled else ddp_options(trainer.accelerator)
@@ -208,7 +211,8 @@ class TrainCall:
             if is_stopped or self._limits.are_reached:
                 self._script.skip_training()
             elif self._limits.go_on():  # The loaded state has replaced what the first head has done.
-                trainer, handler = self._trainer, self._trainer.callback_handler
+                trainer = self._trainer
+                handler = self._trainer.callback_handler
                 trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
         if self._was_complete:
             logger.warning("training has already finished at step %d", self._trainer.state.global_step)
@@ -246,7 +250,8 @@ class TrainCall:
         A replica that has just joined runs the same step in the Trainer's normal loop. This method makes the
         same calls as that loop, so that callbacks and collectives match on all replicas.
         """
-        trainer, args = self._trainer, self._trainer.args
+        trainer = self._trainer
+        args = self._trainer.args
         self._iterations.end()
         trainer.model.zero_grad()
         self._repeated_inputs = None
@@ -256,7 +261,8 @@ class TrainCall:
         most = args.gradient_accumulation_steps
         samples, num_tokens = trainer.get_batch_samples(self._loader, most, args.device)
         trainer.current_gradient_accumulation_steps = len(samples)
-        handler, loss = trainer.callback_handler, 0.0
+        handler = trainer.callback_handler
+        loss = 0.0
         for index, inputs in enumerate(samples):
             trainer.accelerator.sync_gradients = is_last = index == len(samples) - 1
             if index == 0:
@@ -280,7 +286,8 @@ class TrainCall:
         After a repeated step, `inputs` is still the batch of the failed attempt. The batch that replaced it
         is counted instead.
         """
-        repeated, self._repeated_inputs = self._repeated_inputs, None
+        repeated = self._repeated_inputs
+        self._repeated_inputs = None
         method(inputs if repeated is None else repeated)
 
     def check_committed(self) -> None:
@@ -302,7 +309,8 @@ class TrainCall:
 
         The Trainer's own count would be wrong on a replica that joined in mid-epoch.
         """
-        loader, state = self._loader, self._trainer.state
+        loader = self._loader
+        state = self._trainer.state
         self._choose_writer()
         self._warn_of_extra_passes()
         epochs, steps = divmod(state.global_step, loader.steps_per_epoch)
@@ -319,9 +327,11 @@ class TrainCall:
         return bool(state.global_step % self._loader.steps_per_epoch == 0)
 
     def _warn_of_extra_passes(self) -> None:
-        args, is_writer = self._trainer.args, self._trainer.state.is_world_process_zero
+        args = self._trainer.args
+        is_writer = self._trainer.state.is_world_process_zero
         if args.max_steps <= 0 and is_writer and not self._has_warned:
-            replicas, planned = self._manager.num_participants(), self._manager.planned_replicas()
+            replicas = self._manager.num_participants()
+            planned = self._manager.planned_replicas()
             self._has_warned = warn_of_passes(args.num_train_epochs, replicas, planned)
 
     def _begin_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -380,7 +390,8 @@ class TrainCall:
 
         Return whether training is over.
         """
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
         todo = self._parts.unfinished.pop("evaluation")
         vars(trainer.control).update(todo["control"])
         self._script.train_in(self._loader.epoch_of_last_step)
@@ -414,7 +425,8 @@ class TrainCall:
 
     def save_checkpoint(self, method: Method, *args: Any, **kwargs: Any) -> None:
         """Save on one replica while the others wait. If the writer is lost, another replica saves."""
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = self._trainer.state
         self._average({"ready": 1.0})  # the writer may have been lost since the last step
         for _ in range(_SAVE_ATTEMPTS):
             is_writer = any_in_group(state.is_world_process_zero)

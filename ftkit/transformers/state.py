@@ -61,7 +61,9 @@ class TrainerParts:
     ) -> None:
         """The objects in `declared` carry their own state, so nothing else of them is sent."""
         self._declared = declared
-        self._trainer, self._optimizer, self._limits = trainer, optimizer, limits
+        self._trainer = trainer
+        self._optimizer = optimizer
+        self._limits = limits
         self._initial = self._numbers()
         self._of_model = ModelAttributes(lambda: [trainer.model])
         self._of_model.observe()
@@ -75,7 +77,8 @@ class TrainerParts:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the training state to send to a joining replica. The tensors are not copied."""
-        trainer, scaler = self._trainer, self._trainer.accelerator.scaler
+        trainer = self._trainer
+        scaler = self._trainer.accelerator.scaler
         state = {
             "model": trainer.model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
@@ -128,7 +131,8 @@ class TrainerParts:
             self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else device))
         self._load_numbers(state["numbers"])
         self._of_model.receive(state.get("attributes", {}))
-        objects, owners = self._objects(), self._owners()
+        objects = self._objects()
+        owners = self._owners()
         for name, saved in state["objects"].items():
             if name in objects:
                 load_object(objects[name], saved)

@@ -48,7 +48,8 @@ class Auditor:
                 if link is None or best is not source:
                     if link is not None:
                         self.context.drop_link(link)
-                    link, source = self.context.take_link(best), best
+                    link = self.context.take_link(best)
+                    source = best
                 self._get(link, best, ledger, *wanted)
         finally:
             if link is not None:

@@ -64,7 +64,8 @@ def compare_sources(
         return None
 
     def add_checksums(offer: _Offer) -> None:
-        link, manifest = make_link(offer.address, check=check), offer.manifest
+        link = make_link(offer.address, check=check)
+        manifest = offer.manifest
         with contextlib.closing(link), contextlib.suppress(*TROUBLE):
             for first in range(0, manifest.num_chunks, BATCH):
                 check()

@@ -139,7 +139,8 @@ class FetchContext:
     """The shared state of one fetch. Any thread may call its methods."""
 
     def __init__(self, sources: Sequence[str], version: str, settings: FetchSettings) -> None:
-        self.version, self.settings = version, settings
+        self.version = version
+        self.settings = settings
         self.started = time.monotonic()
         self.deadline = self.started + settings.deadline_s
         self.found = self.started

@@ -104,12 +104,16 @@ class Fetch:
             # The joiners spread evenly over the sources. If there are too few sources, joiners that receive
             # into host memory serve each other instead.
             turn = joiners.index(own) % len(sources)
-            sources, joiners = [*sources[turn:], *sources[:turn]], ()
-        self._into, self._progress = into, settings.progress
+            sources = [*sources[turn:], *sources[:turn]]
+            joiners = ()
+        self._into = into
+        self._progress = settings.progress
         self._context = FetchContext(sources, version, settings)
         self._meter = SourceMeter(self._context)
         self._report_at = 0.0
-        self._joiners, self._own, self._serve = joiners, own, serve
+        self._joiners = joiners
+        self._own = own
+        self._serve = serve
 
     def run(self) -> object:
         """Fetch the state and return it."""
@@ -127,7 +131,8 @@ class Fetch:
 
     def receive(self, destination: Destination, selection: Selection | None = None) -> None:
         """Download the state into `destination`. With `selection`, download only those tensor slices."""
-        self._context.manifest, self._context.selection = destination.manifest, selection
+        self._context.manifest = destination.manifest
+        self._context.selection = selection
         if not (self._context.settings.reuse and self._receive_missing(destination)):
             self._receive(destination)
 
@@ -171,7 +176,8 @@ class Fetch:
             memory = memories[piece.block]
             assert memory is not None, "only pieces that have a place are chosen"
             places.append(memory[piece.low : piece.high])
-        context, manifest = self._context, part.manifest
+        context = self._context
+        manifest = part.manifest
         if context.selection is None:
             context.part = part
         else:
@@ -202,12 +208,16 @@ class Fetch:
         return context.manifest
 
     def _receive(self, destination: Destination) -> None:
-        context, manifest, selection = self._context, destination.manifest, self._context.selection
-        context.manifest, context.destination = manifest, destination
+        context = self._context
+        manifest = destination.manifest
+        selection = self._context.selection
+        context.manifest = manifest
+        context.destination = destination
         if selection is None:
             self._meet_joiners(manifest, destination)
         with context.changed:
-            first, verifies = 0 if context.swarm is None else context.swarm.first, context.settings.verifies
+            first = 0 if context.swarm is None else context.swarm.first
+            verifies = context.settings.verifies
             context.ledger = _new_ledger(manifest, first, verifies=verifies)
             if selection is not None:
                 context.ledger.max_run = 1  # One chunk has as many parts as one request can list.
@@ -215,7 +225,9 @@ class Fetch:
             if manifest.hashes is None and verifies:
                 context.start_thread(Auditor(context).run)
             if context.bytes_done:
-                arrived, context.bytes_done, context.bytes_over_group = context.bytes_done, 0, 0
+                arrived = context.bytes_done
+                context.bytes_done = 0
+                context.bytes_over_group = 0
                 try:
                     keep_intact(context, arrived)
                 except Over:
@@ -236,13 +248,15 @@ class Fetch:
         The sender is the source that sent the manifest. Return True if everything arrived. After False, the
         caller downloads the missing data over HTTP.
         """
-        context, stream = self._context, self._context.settings.stream
+        context = self._context
+        stream = self._context.settings.stream
         manifest, _, destination = context.work
         if stream is None or not manifest.size or context.selection is not None or context.swarm is not None:
             return False
         source = context.reference
         assert source is not None
-        source.num_busy, begun = 1, time.monotonic()
+        source.num_busy = 1
+        begun = time.monotonic()
         try:
             with closing(stream(context)) as received:
                 for nbytes in received:
@@ -282,7 +296,8 @@ class Fetch:
         Each process gets some of the chunks from the sources, and the rest from the other processes.
         Nothing is set up if the state is small or is received into device memory.
         """
-        context, serve = self._context, self._serve
+        context = self._context
+        serve = self._serve
         swarm, turn = neighbours(self._joiners, self._own)
         if serve is None or manifest.num_chunks < MIN_CHUNKS_PER_JOINER * len(swarm) or len(swarm) == 1:
             return

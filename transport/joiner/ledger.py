@@ -44,7 +44,9 @@ class Checklist:
     """
 
     def __init__(self, size: int, chunk: int, *, first: int = 0) -> None:
-        self.size, self.chunk, self.first = size, chunk, first
+        self.size = size
+        self.chunk = chunk
+        self.first = first
         self.num_chunks = -(-size // chunk)
         self.max_run = MAX_RUN
         self.open: Mask = np.ones(self.num_chunks, np.bool_)
@@ -121,7 +123,8 @@ class Checklist:
         Return whether the chunk is correct. The expected checksum is downloaded separately, so it may still
         be unknown. The result is None in that case.
         """
-        self._suppliers[number], self._digests[number] = source, digest
+        self._suppliers[number] = source
+        self._digests[number] = digest
         return self._compare(number)
 
     def expected(self, number: int) -> bytes | None:
@@ -138,7 +141,8 @@ class Checklist:
         return self._compare(number)
 
     def _compare(self, number: int) -> bool | None:
-        digest, expected = self._digests[number], self._expected[number]
+        digest = self._digests[number]
+        expected = self._expected[number]
         if digest is None or expected is None or self.verified[number]:
             return None
         return digest == expected
@@ -146,7 +150,8 @@ class Checklist:
     def verify(self, number: int) -> None:
         """Record that a chunk is correct and in the destination, whether it was received or reused."""
         assert not self.verified[number]
-        self.open[number], self.verified[number] = False, True
+        self.open[number] = False
+        self.verified[number] = True
 
     def reject(self, number: int) -> str:
         """Queue a corrupt chunk to be downloaded again, and return the address of the source that sent it."""

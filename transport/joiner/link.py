@@ -81,7 +81,8 @@ class Link:
             raise ValueError(f"the address of a source must look like http://host:port, not {address!r}")
         self._host, self._port = url.hostname, url.port or (443 if url.scheme == "https" else 80)
         self._tls = (tls or ssl.create_default_context()) if url.scheme == "https" else None
-        self._stall_s, self._check = stall_s, check
+        self._stall_s = stall_s
+        self._check = check
         self._proof = partial(proof_of, token, address) if hides_token else None
         sent = token_for(token, address) if hides_token else token
         self._headers = {"Host": url.netloc.rpartition("@")[2], "Authorization": f"Bearer {sent}"}
@@ -246,7 +247,9 @@ class Link:
 
     def close(self) -> None:
         """Close the connection if it is open. The link can be used again afterwards."""
-        sock, self._sock, self._ahead = self._sock, None, b""
+        sock = self._sock
+        self._sock = None
+        self._ahead = b""
         if sock is not None:
             net.shut_down(sock)
             with contextlib.suppress(OSError):

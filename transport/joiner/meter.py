@@ -48,11 +48,13 @@ class SourceMeter:
         for source in everyone:
             address = source.address
             rate = (source.bytes_received - self._marks.get(address, 0)) / (now - self._at)
-            self._rates[address], self._marks[address] = rate, source.bytes_received
+            self._rates[address] = rate
+            self._marks[address] = source.bytes_received
             if address in busy & self._busy - self._warned and rate < floor:
                 self._warned.add(address)
                 result.append((address, rate))
-        self._at, self._busy = now, busy
+        self._at = now
+        self._busy = busy
         return result
 
     def report(self, now: float, *, whole: bool = False) -> Progress:

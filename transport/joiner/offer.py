@@ -37,7 +37,9 @@ class OfferFetch(Fetch):
         # The peer may write to an offered tensor, so a wrong checksum is no sign of a fault.
         settings = replace(settings, fault_level=logging.INFO if pieces is None else logging.DEBUG)
         super().__init__([source], OFFER, None, settings)
-        self._memories, self._before_write, self._unless = into, before_write, unless
+        self._memories = into
+        self._before_write = before_write
+        self._unless = unless
         self._chosen = pieces
 
     def run(self) -> tuple[str, list[str]]:
@@ -50,11 +52,12 @@ class OfferFetch(Fetch):
             manifest = self.open()
             memories: list[torch.Tensor | None] = [None] * len(manifest.blocks)
             names = []
-            for entry in manifest.tensors if manifest.etag != self._unless else ():
-                memory = self._memories.get(entry.name)
-                if memory is not None and memory.numel() == manifest.blocks[entry.block].nbytes:
-                    memories[entry.block] = memory
-                    names.append(entry.name)
+            if manifest.etag != self._unless:
+                for entry in manifest.tensors:
+                    memory = self._memories.get(entry.name)
+                    if memory is not None and memory.numel() == manifest.blocks[entry.block].nbytes:
+                        memories[entry.block] = memory
+                        names.append(entry.name)
             if names:
                 pieces = pieces_of(manifest)
                 if self._chosen is None:

@@ -60,7 +60,10 @@ class PacedReceiver(Receiver):
         """The time at which the current burst was requested, and later that at which its first byte came."""
 
     def _ask(self, link: Link, start: int, end: int) -> None:
-        self._start, self._at, self._end, self._since = start, start, end, time.monotonic()
+        self._start = start
+        self._at = start
+        self._end = end
+        self._since = time.monotonic()
         self._asked = end if link.is_local else min(end, start + self._burst)
         super()._ask(link, start, self._asked)
 
@@ -69,7 +72,8 @@ class PacedReceiver(Receiver):
             self._ask(link, self._at, self._end)
         is_first = self._at == self._start  # The source sends the header before it has read any data.
         nbytes = link.read_into([views[0][: 1 if is_first else self._asked - self._at]])
-        self._at, now = self._at + nbytes, time.monotonic()
+        self._at = self._at + nbytes
+        now = time.monotonic()
         if is_first:
             self._round_trip_s += (now - self._since - self._round_trip_s) / 8
             self._since = now

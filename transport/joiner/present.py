@@ -68,7 +68,10 @@ class Comparison:
 
         `check` is called regularly. It raises an error if the download must end.
         """
-        self._context, self._pieces, self._memories, self._check = context, pieces, memories, check
+        self._context = context
+        self._pieces = pieces
+        self._memories = memories
+        self._check = check
 
     def run(self) -> list[bool]:
         """Return one boolean per piece of the state: True if the local tensors already hold that piece."""
@@ -95,7 +98,8 @@ class Comparison:
 
     def _ours(self, kind: str, numbers: list[int]) -> list[bytes]:
         """Return the local checksums of the numbered pieces."""
-        pieces, found = [self._pieces[number] for number in numbers], []
+        pieces = [self._pieces[number] for number in numbers]
+        found = []
         if kind == "sums":
             with suppress(torch.OutOfMemoryError):
                 return device_sums([self._memory(block)[low:high] for block, low, high in pieces])
@@ -112,7 +116,8 @@ class Comparison:
         `kind` is the name of the route that serves the checksums. A piece is missing from the result if one
         of its checksums could not be obtained.
         """
-        context, ends = self._context, list(accumulate(self._pieces[number].nbytes for number in numbers))
+        context = self._context
+        ends = list(accumulate(self._pieces[number].nbytes for number in numbers))
         if not numbers:
             return {}
         most = min(context.settings.streams, len(os.sched_getaffinity(0))) if kind == "pieces" else 1
@@ -168,7 +173,8 @@ class Comparison:
         all have arrived.
         """
         context = self._context
-        link, headers = context.take_link(source), {"If-Match": f'"{context.etag}"'}
+        link = context.take_link(source)
+        headers = {"If-Match": f'"{context.etag}"'}
         try:
             while rest:
                 query = f"{self._query(kind, choice, rest)}&wait={PUBLISH_S}"

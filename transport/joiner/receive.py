@@ -36,7 +36,8 @@ class Receiver:
     """Receives ranges of chunks from one source over one connection, and writes them to the destination."""
 
     def __init__(self, context: FetchContext, source: Source) -> None:
-        self.context, self.source = context, source
+        self.context = context
+        self.source = source
         self._extent: Extent | None = None
         """The range of chunks that is currently being received."""
         self._begun = 0.0
@@ -72,12 +73,15 @@ class Receiver:
         The request may end early, for example if the connection breaks. The missing chunks then go back on
         the list of chunks to download.
         """
-        context, source = self.context, self.source
+        context = self.context
+        source = self.source
         _, ledger, destination = context.work
-        at, avoid = extent.start, extent.avoid
+        at = extent.start
+        avoid = extent.avoid
         with context.changed:
             source.num_busy += 1
-        self._extent, self._begun = extent, time.monotonic()
+        self._extent = extent
+        self._begun = time.monotonic()
         try:
             self._ask(link, extent.start, extent.end)
             while at < extent.end:

@@ -38,8 +38,11 @@ class ShardedFetch:
         if not shards:
             raise ValueError("a fetch needs at least one shard")
         self.version = version
-        self._into, self._progress, self._prefer = into, settings.progress, prefer
-        self._pool, self._lock = settings.pool, threading.Lock()
+        self._into = into
+        self._progress = settings.progress
+        self._prefer = prefer
+        self._pool = settings.pool
+        self._lock = threading.Lock()
         self._reports: dict[int, Progress] = {}
         settings = replace(settings, streams=max(1, settings.streams // len(shards)))
         # Each shard has two fetches: one for its large parts and one for its small parts.

@@ -83,7 +83,10 @@ class Swarm:
     """
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
-        self.num_chunks, self.num_joiners, self.turn, self.started = num_chunks, num_joiners, turn, started
+        self.num_chunks = num_chunks
+        self.num_joiners = num_joiners
+        self.turn = turn
+        self.started = started
         self._assignments: dict[tuple[int, ...], list[Mask]] = {}
 
     @property

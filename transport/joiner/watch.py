@@ -20,7 +20,9 @@ class SourceWatch:
     """The joiner's view of the source during one transfer. `link` is the connection of the request."""
 
     def __init__(self, context: FetchContext, source: Source, link: Link) -> None:
-        self._context, self._source, self._link = context, source, link
+        self._context = context
+        self._source = source
+        self._link = link
         self.restart()
 
     def restart(self) -> None:
@@ -32,7 +34,8 @@ class SourceWatch:
 
         A message gets half of the remaining time, so that the other half is left for HTTP.
         """
-        context, now = self._context, time.monotonic()
+        context = self._context
+        now = time.monotonic()
         if now - self._since > max(context.settings.stall_s, context.deadline - now):
             raise TimeoutError(f"no message has arrived for {now - self._since:.1f} s")
         others = (each for each in context.sources if each is not self._source)
@@ -42,7 +45,8 @@ class SourceWatch:
 
     def _probe(self) -> None:
         """Raise if the source does not answer within `stall_s`. Any status counts as an answer."""
-        context, source = self._context, self._source
+        context = self._context
+        source = self._source
         link = context.new_link(source)
         try:
             link.request("HEAD", "/", {})

@@ -61,7 +61,8 @@ class Worker:
 
     def __init__(self, context: FetchContext, source: Source, *, first: bool) -> None:
         self.context = context
-        self.source, self.first = source, first
+        self.source = source
+        self.first = first
         self._receiver = (PacedReceiver if context.settings.paced else Receiver)(context, source)
 
     def run(self) -> None:
@@ -87,7 +88,8 @@ class Worker:
 
     def _once(self, link: Link) -> None:
         """Make the next request to the source, and handle any error."""
-        context, source = self.context, self.source
+        context = self.context
+        source = self.source
         try:
             self._pause()
             if self.first and source.peer is not None:
@@ -178,7 +180,8 @@ class Worker:
 
         The request also downloads the manifest, which describes the state, if no other thread has it yet.
         """
-        context, source = self.context, self.source
+        context = self.context
+        source = self.source
         # Stay within the deadline, because a response is more informative than a timeout.
         wait_s = max(0.0, min(POLL_S, (self.context.deadline - time.monotonic()) / 2))
         query = f"wait={wait_s:.3f}"
@@ -190,7 +193,9 @@ class Worker:
             manifest = self._parse(checked_body(link, reply, MAX_MANIFEST))
             with context.changed:
                 if context.manifest is None:
-                    context.etag, context.manifest, context.reference = manifest.etag, manifest, source
+                    context.etag = manifest.etag
+                    context.manifest = manifest
+                    context.reference = source
                     context.changed.notify_all()
             if manifest.etag != context.etag:
                 raise OtherLayout(
@@ -239,7 +244,8 @@ class Worker:
 
         This thread only keeps that information current. It starts a second thread to download the chunks.
         """
-        context, source = self.context, self.source
+        context = self.context
+        source = self.source
         manifest, _, _ = context.work
         known = int(peer.have.sum()) if source.ready else -1
         wait_s = max(0.0, min(POLL_S, context.deadline - time.monotonic()))
@@ -255,7 +261,8 @@ class Worker:
         have = np.unpackbits(np.frombuffer(raw, np.uint8), count=manifest.num_chunks).astype(np.bool_)
         with context.changed:
             peer.update(have, time.monotonic())
-            new, source.ready = not source.ready, True
+            new = not source.ready
+            source.ready = True
             context.changed.notify_all()
         if new:
             context.start_thread(Worker(context, source, first=False).run)
@@ -265,7 +272,8 @@ class Worker:
 
     def _next_extent(self) -> Extent | None:
         """Wait for the next range of chunks to fetch and return it; return None if the source is dropped."""
-        context, source = self.context, self.source
+        context = self.context
+        source = self.source
         with context.changed:
             _, ledger, _ = context.work
             while source.dead is None:

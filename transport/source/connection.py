@@ -211,7 +211,8 @@ class ServedConnection:
 
     def _send(self, response: Response, request: Request) -> None:
         """Send the headers and `response.body`, followed by the requested bytes of the state, if any."""
-        stall_s, content = self._service.limits.stall_s, response.content
+        stall_s = self._service.limits.stall_s
+        content = response.content
         if content is None or response.start == response.end or request.method == "HEAD":
             body = b"" if request.method == "HEAD" else response.body
             wire.send_all(self.sock, _head(response, response.content_length) + body, stall_s)

@@ -98,8 +98,10 @@ class Publication:
         is_live: bool = False,
     ) -> None:
         """Prepare to serve `memory`. `is_live` means that it may change while it is served."""
-        self.manifest, self.version = manifest, manifest.version
-        self.memory, self.sender = memory, sender
+        self.manifest = manifest
+        self.version = manifest.version
+        self.memory = memory
+        self.sender = sender
         self._is_live = is_live
         self.whole = whole
         """True if this is a complete state with a manifest.
@@ -137,7 +139,8 @@ class Publication:
 
     def piece_sums(self, pieces: Iterable[Piece], memory: Memory) -> bytes:
         """Return the `device_sums` of as many of the pieces as one request may cover, concatenated."""
-        tensors, work = [], 0
+        tensors = []
+        work = 0
         for block, low, high in pieces:
             offset = self.manifest.blocks[block].offset
             if self._is_live or memory.leaving or not self.has(offset + low, offset + high):
@@ -154,7 +157,8 @@ class Publication:
         Hashing stops after `ANSWER_S` seconds, so the result may cover only the first pieces. With `probes`,
         only a few bytes of each piece are hashed, as a quick test for differences.
         """
-        result, until = [], time.monotonic() + ANSWER_S
+        result = []
+        until = time.monotonic() + ANSWER_S
         for piece in pieces:
             result.append(self._piece_hash(piece.probe() if probes else piece, memory))
             if time.monotonic() > until:
@@ -217,7 +221,8 @@ class Publication:
         need is copied, and they continue from the copy. Otherwise the downloads get `grace_s` seconds to
         finish before they are disconnected. Return whether they continue from a copy.
         """
-        live, kept = self.memory, False
+        live = self.memory
+        kept = False
         if keep and (owed := self.visits.owed()).any():
             try:
                 kept = live.copy is not None or self._keep(owed)
@@ -238,7 +243,8 @@ class Publication:
         The original tensors can then be modified again. `owed` marks the chunks to copy. Return False if
         there is not enough memory.
         """
-        free, need = available_memory() - MARGIN, int(owed.sum()) * self.manifest.chunk
+        free = available_memory() - MARGIN
+        need = int(owed.sum()) * self.manifest.chunk
         if need > free:
             logger.warning(
                 "there is not enough memory to keep a copy of state version %s, "
@@ -249,13 +255,15 @@ class Publication:
                 max(0, free) >> 20,
             )
             return False
-        begun, live = time.monotonic(), self.memory
+        begun = time.monotonic()
+        live = self.memory
         places = map(self.bounds, np.flatnonzero(owed).tolist())
         copy = copy_of(self.manifest.size, ((start, live.views(start, end)) for start, end in places))
         for chunk in np.flatnonzero(~owed).tolist():
             # A client may have received the chunk but not yet its checksum.
             self.hashes(chunk, chunk + 1, live)
-        self._have, self.memory = owed, copy
+        self._have = owed
+        self.memory = copy
         logger.info(
             "copied %d MiB of state version %s so that peers can finish downloading it; the copy took %.3f s",
             need >> 20,
@@ -293,8 +301,12 @@ class ServedPart:
     """
 
     def __init__(self, publication: Publication, part: JoinedPieces, hashes: list[bytes | None]) -> None:
-        self._publication, self._part, self._hashes = publication, part, hashes
-        self.manifest, self.version, self.sender = part.manifest, publication.version, publication.sender
+        self._publication = publication
+        self._part = part
+        self._hashes = hashes
+        self.manifest = part.manifest
+        self.version = publication.version
+        self.sender = publication.sender
 
     @property
     def memory(self) -> Memory:
@@ -323,7 +335,8 @@ Content = Publication | ServedPart
 
 
 def _hashes(content: Content, remembered: list[bytes | None], chunks: range, memory: Memory) -> bytes:
-    result, size = [], content.manifest.chunk
+    result = []
+    size = content.manifest.chunk
     for chunk in chunks:
         digest = remembered[chunk]
         if digest is None:

@@ -173,7 +173,8 @@ def respond(request: Request, token: str, board: Publications) -> Response:
     parts = request.path.split("/")
     if len(parts) != 4 or parts[:2] != ["", "v1"] or parts[3] not in ("answer", *_ROUTES):
         return error(404, "no such path; try /v1/<version>/manifest")
-    version, what = unquote(parts[2]), parts[3]
+    version = unquote(parts[2])
+    what = parts[3]
     if what == "answer":
         return _checked(board.answer(request.query.get("to", "")))
     fetch = request.headers.get(FETCH, "")
@@ -234,7 +235,8 @@ def _hashes(request: Request, publication: Content) -> Response:
 
 
 def _pieces(request: Request, publication: Publication, *, kind: str) -> Response:
-    pieces, etag = publication.pieces, publication.manifest.etag
+    pieces = publication.pieces
+    etag = publication.manifest.etag
     if not _lists(request.headers.get("if-match", "*"), etag):
         return _differs(publication, etag)
     try:
@@ -264,7 +266,8 @@ def _sent(request: Request, publication: Content) -> Response:
     This starts the transfer. The response body is this process's rank in the group. The body is empty if the
     state cannot be sent that way.
     """
-    manifest, query = publication.manifest, request.query
+    manifest = publication.manifest
+    query = request.query
     if not _lists(request.headers.get("if-match", "*"), manifest.etag):
         return _differs(publication, manifest.etag)
     try:
@@ -276,7 +279,8 @@ def _sent(request: Request, publication: Content) -> Response:
     if sending is None:
         return _checked(b"")
     response = _checked(str(sending.rank).encode())
-    response.afterwards, response.close = sending.run, True
+    response.afterwards = sending.run
+    response.close = True
     return response
 
 
@@ -351,7 +355,9 @@ def _ranged(request: Request, publication: Content, etag: str, header: bytes = b
         return _differs(publication, etag)
     if "if-none-match" in given and _lists(given["if-none-match"].replace("W/", ""), etag):
         return Response(304, headers)
-    start, end, status = 0, size, 200
+    start = 0
+    end = size
+    status = 200
     spec = given.get("range")
     if (
         spec is not None
@@ -368,7 +374,8 @@ def _ranged(request: Request, publication: Content, etag: str, header: bytes = b
             status = 206
             headers["Content-Range"] = f"bytes {start}-{end - 1}/{size}"
     before = len(header)
-    at, stop = max(0, start - before), max(0, end - before)
+    at = max(0, start - before)
+    stop = max(0, end - before)
     if converts:
         return Response(
             status, headers, header[start:end], publication, 0, manifest.size, converted=(at, stop)

@@ -118,7 +118,8 @@ def gather(items: Sequence[Rows], views: Views) -> bytes:
 
 
 def _gather(rows: Rows, span: Bytes) -> bytes:
-    shape, distances = [n for n, _ in rows.dims], [distance for _, distance in rows.dims]
+    shape = [n for n, _ in rows.dims]
+    distances = [distance for _, distance in rows.dims]
     box = np.lib.stride_tricks.as_strided(span, (*shape, rows.run), (*distances, 1))
     # Copy only the requested part of the outermost dimension.
     size = math.prod(box.shape[1:])

@@ -27,7 +27,9 @@ class SourceServer:
     """A server that listens on one address from its construction until `close`."""
 
     def __init__(self, service: Service, pool: ThreadPool, *, bind: str, port: int) -> None:
-        self._service, self._limits, self._pool = service, service.limits, pool
+        self._service = service
+        self._limits = service.limits
+        self._pool = pool
         self._lock = threading.Lock()
         self._connections: set[ServedConnection] = set()
         self._closed = False

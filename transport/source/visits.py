@@ -59,7 +59,8 @@ class Visits:
     """
 
     def __init__(self, num_chunks: int, chunk: int) -> None:
-        self._num_chunks, self._chunk = num_chunks, chunk
+        self._num_chunks = num_chunks
+        self._chunk = chunk
         self._lock = threading.Lock()
         self._visitors: dict[Visitor, str] = {}
         self._missing: dict[str, Mask | None] = {}

@@ -76,7 +76,8 @@ def pieces(box: Box, limit: int) -> Iterator[Box]:
     dim = next(i for i, n in enumerate(box.shape) if n > 1)
     step = max(1, limit // (box.size // box.shape[dim]))
     for start in range(0, box.shape[dim], step):
-        offset, shape = list(box.offset), list(box.shape)
+        offset = list(box.offset)
+        shape = list(box.shape)
         offset[dim] += start
         shape[dim] = min(step, box.shape[dim] - start)
         yield from pieces(Box(tuple(offset), tuple(shape)), limit)

@@ -91,9 +91,11 @@ def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[
     if kind == "coo":  # coalescing it would change the rounding of later sums
         return {"shape": shape, "coalesced": tensor.is_coalesced()}, torch_inside.coo_parts(tensor)
     if kind in ("csr", "bsr"):
-        compressed, plain = tensor.crow_indices(), tensor.col_indices()
+        compressed = tensor.crow_indices()
+        plain = tensor.col_indices()
     else:
-        compressed, plain = tensor.ccol_indices(), tensor.row_indices()
+        compressed = tensor.ccol_indices()
+        plain = tensor.row_indices()
     return {"shape": shape}, {"compressed": compressed, "plain": plain, "values": tensor.values()}
 
 
@@ -129,7 +131,8 @@ def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -
     if kind == "quantized":
         return torch_inside.quantized_per_tensor(values, details["scale"], details["zero"])
     if kind == "coo":
-        shape, coalesced = details["shape"], details["coalesced"]
+        shape = details["shape"]
+        coalesced = details["coalesced"]
         return torch.sparse_coo_tensor(
             parts["indices"], values, shape, is_coalesced=coalesced, check_invariants=True
         )

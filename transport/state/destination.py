@@ -161,7 +161,9 @@ class Destination:
             if home.view is not None:
                 result.append(home.view[low:high])
                 continue
-            size, first, last = self.manifest.chunk, home.block.offset + low, home.block.offset + high
+            size = self.manifest.chunk
+            first = home.block.offset + low
+            last = home.block.offset + high
             for chunk in range(first // size, -(-last // size)):
                 at = chunk * size
                 buffer = memory_view(self._ring.buffer(chunk))
@@ -231,14 +233,16 @@ class Destination:
             tensor.copy_(_view(home.memory, entry))
             wait_for_device(tensor.device)
         for index in home.late:
-            target, entry = self._targets[index], self.manifest.tensors[index]
+            target = self._targets[index]
+            entry = self.manifest.tensors[index]
             self._results[index] = target.finish(_view(home.memory, entry))
         home.copies = home.late = ()
 
     def _home(self, block: Block, indices: list[int]) -> _Home:
         if not indices:
             raise MalformedState("the manifest lists a block of data that no tensor uses")
-        entries, targets = self.manifest.tensors, self._targets
+        entries = self.manifest.tensors
+        targets = self._targets
         if len(indices) == 1 and (tensor := targets[indices[0]].memory) is not None:
             is_flat = entries[indices[0]].stride is None and tensor.is_contiguous()
             if is_flat and tensor.nbytes == block.nbytes:  # the common case
@@ -318,7 +322,8 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
     for index, tensor in compress(present.items(), map(not_, are_separate(list(present.values())))):
         entry = entries[index]
         if not tensor.is_contiguous():
-            shape, stride = tuple(tensor.shape), tensor.stride()
+            shape = tuple(tensor.shape)
+            stride = tensor.stride()
             if overlaps_itself(shape, stride) and not same_stride(shape, entry.strides, stride):
                 raise StateMismatch(
                     entry.name,

@@ -69,7 +69,8 @@ def map_file(path: Path) -> torch.Tensor:
         return torch.from_file(str(path), shared=False, size=size, dtype=torch.uint8)
     # The mapping is private and writable because torch requires that. It is not reserved, so the file may be
     # larger than the available memory.
-    flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
+    flags = mmap.MAP_PRIVATE | _NORESERVE
+    access = mmap.PROT_READ | mmap.PROT_WRITE
     with path.open("rb") as file:
         return torch.frombuffer(mmap.mmap(file.fileno(), 0, flags, access), dtype=torch.uint8)
 
@@ -90,12 +91,14 @@ def _read_header(text: bytes, version: str, chunk_bytes: int) -> Manifest:
     tensors: list[TensorEntry] = []
     for name, item in sorted(header.items(), key=lambda pair: pair[1]["data_offsets"]):
         start, end = item["data_offsets"]
-        dtype, shape = names.get(item["dtype"], ""), tuple(item["shape"])
+        dtype = names.get(item["dtype"], "")
+        shape = tuple(item["shape"])
         if item["dtype"] == "F4" and shape:  # torch counts packed pairs.
             shape = (*shape[:-1], shape[-1] // 2)
         if not dtype or math.prod(shape) * ITEMSIZES[dtype] != end - start:
             # This torch release lacks the dtype; the file header keeps its code.
-            dtype, shape = "uint8", (end - start,)
+            dtype = "uint8"
+            shape = (end - start,)
         tensors.append(TensorEntry(name, dtype, shape, None, len(blocks)))
         blocks.append(Block(start, end - start))
     tree = {entry.name: ["T", i] for i, entry in enumerate(tensors)}

@@ -56,7 +56,8 @@ def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CH
     files = sorted((file.relative_to(path).as_posix(), file) for file in files_of(Path(path)))
     if not files:
         raise MalformedState(f"the folder {path} contains no files to serve")
-    memories, sizes = [], {}
+    memories = []
+    sizes = {}
     for name, file in files:
         _check_name(name)
         memories.append(map_file(file) if file.stat().st_size >= SMALL else _read(file))

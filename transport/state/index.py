@@ -49,7 +49,8 @@ class Index:
         Those paths lead to all other tensors of either side. None stands for all paths.
         """
         own = dict(self._tensors)
-        found, others = {}, []
+        found = {}
+        others = []
         for number, entry in enumerate(entries):
             tensor = own.pop(entry.name, None)
             if tensor is not None and tensor.kind == (entry.dtype, entry.shape, entry.dist):

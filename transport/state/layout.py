@@ -80,13 +80,15 @@ def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], li
 def _entry(leaf: Leaf, block: int, offset: int) -> TensorEntry:
     tensor = leaf.tensor
     stride = None if tensor.is_contiguous() else tuple(tensor.stride())
-    shape, device = tuple(tensor.shape), device_type(tensor.device)
+    shape = tuple(tensor.shape)
+    device = device_type(tensor.device)
     return TensorEntry(leaf.path, NAMES[tensor.dtype], shape, stride, block, offset, device, leaf.dist)
 
 
 def _group(leaves: Sequence[Leaf]) -> list[_Group]:
     nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
-    groups, others = [], []
+    groups = []
+    others = []
     for index, is_separate in enumerate(are_separate([leaf.tensor for leaf in leaves])):
         leaf = leaves[index]
         if is_separate or not leaf.tensor.numel():
@@ -111,7 +113,8 @@ def overlapping(leaves: Iterable[tuple[int, Leaf]]) -> Iterator[list[_View]]:
             storages[tensor.device, tensor.untyped_storage().data_ptr()].append(view)
     for views in storages.values():
         views.sort(key=lambda view: (view.low, -view.high, view.leaf.path))
-        together, reach = [views[0]], views[0].high
+        together = [views[0]]
+        reach = views[0].high
         for view in views[1:]:
             if view.low >= reach:
                 yield together

@@ -202,7 +202,8 @@ def _held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
         raise StateMismatch(
             first.name, "the sending ranks disagree: one lacks this tensor or has a different dtype or shape"
         )
-    box, shape = shard_box(first.name, theirs.shape, theirs.dist), theirs.whole_shape
+    box = shard_box(first.name, theirs.shape, theirs.dist)
+    shape = theirs.whole_shape
     inside = len(box.offset) == len(shape) == len(box.shape) and all(
         (o >= 0 and o + n <= m) or not n for o, n, m in zip(box.offset, box.shape, shape, strict=True)
     )
@@ -321,7 +322,8 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
         len(entry.stride) != len(entry.shape) or any(not 0 <= s < 2**62 for s in entry.stride)
     ):
         raise MalformedState(f"tensor {name!r} has impossible strides")
-    block, elements = blocks[entry.block], math.prod(entry.shape)
+    block = blocks[entry.block]
+    elements = math.prod(entry.shape)
     if elements >= 2**62:
         raise MalformedState(f"tensor {name!r} has an impossible shape")
     fits = entry.offset >= 0 and entry.offset % itemsize == 0

@@ -96,7 +96,8 @@ def _bytes(kind: type, tensor: torch.Tensor) -> object:
 
 
 def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
-    where, shape = (like.device_mesh, like.placements), torch.Size(dist.shape)
+    where = (like.device_mesh, like.placements)
+    shape = torch.Size(dist.shape)
     made = DTensor.from_local(tensor, *where, run_check=False, shape=shape, stride=dist.stride)
     if like.device_mesh.get_coordinate() is None:  # torch drops the data of a rank outside the mesh.
         with torch.no_grad():
@@ -134,7 +135,8 @@ def match(
 
 class _Matcher:
     def __init__(self, manifest: Manifest, *, boxes: bool) -> None:
-        self._manifest, self._boxes = manifest, boxes
+        self._manifest = manifest
+        self._boxes = boxes
         self.targets = [Target() for _ in manifest.tensors]
         self.instances: dict[str, torch.Tensor] = {}
         """The tensors of `Examples.state`, by their paths."""
@@ -227,7 +229,8 @@ class _Matcher:
             )
         if own != details or parts.keys() != nodes.keys():
             raise StateMismatch(path, f"the source has {details}, but the destination has {own}")
-        recipe, contexts = recipe_of(value), [repr(one.context) for one in recipes if one]
+        recipe = recipe_of(value)
+        contexts = [repr(one.context) for one in recipes if one]
         if recipe and contexts and repr(recipe.context) not in contexts:
             raise StateMismatch(path, f"the source has the attributes {contexts[-1]}, not {recipe.context}")
         self._items(nodes, dict(parts), path, depth)
@@ -241,12 +244,13 @@ class _Matcher:
         for key, item in there.items():
             self.walk(item, here.get(key, _MISSING), join_path(path, key), depth + 1)
         for key, mine in here.items():
-            for extra, _ in tensors_by_path(mine, join_path(path, key)) if there and key not in there else ():
-                raise StateMismatch(
-                    extra,
-                    "this tensor exists in the destination, but not at the source; "
-                    "check that both processes use the same model",
-                )
+            if there and key not in there:
+                for extra, _ in tensors_by_path(mine, join_path(path, key)):
+                    raise StateMismatch(
+                        extra,
+                        "this tensor exists in the destination, but not at the source; "
+                        "check that both processes use the same model",
+                    )
 
     def _no_tensor(self, node: object, value: object, path: str) -> None:
         if node is None or value is _MISSING:
@@ -263,7 +267,8 @@ class _Matcher:
             and not self._boxes
             and (entry.dtype, entry.shape, entry.dist) == (NAMES.get(value.dtype), value.shape, None)
         ):
-            target.memory, target.result = value.detach(), value
+            target.memory = value.detach()
+            target.result = value
             return
         if isinstance(value, torch.Tensor) and composite.kind_of(value) not in (None, composite.SUBCLASS):
             value = None  # a sparse or quantized tensor has no memory to receive a dense one into
@@ -283,7 +288,8 @@ class _Matcher:
             if memory.data_ptr() != value.data_ptr() and (value.is_neg() or value.is_conj()):
                 target.finish = value.copy_  # a conjugate or negative view cannot be received in place
                 return
-            target.memory, target.result = memory, value
+            target.memory = memory
+            target.result = value
             like = self.learn(value)
             if entry.dist is not None:
                 self._counterparts[_sharding(entry.dist)] = value if like is None else like
@@ -293,7 +299,8 @@ class _Matcher:
             target.dist = entry.dist
 
     def _memory(self, node: list[Any], value: object, path: str) -> None:
-        entry, target = self._manifest.tensors[node[1]], self.targets[node[1]]
+        entry = self._manifest.tensors[node[1]]
+        target = self.targets[node[1]]
         if isinstance(value, torch.Tensor):
             raise StateMismatch(path, "the destination has a tensor, but the source has an array or bytes")
         if entry.dtype != "uint8" or len(entry.shape) != 1 or entry.dist is not None or entry.device != "cpu":
@@ -304,7 +311,8 @@ class _Matcher:
         if node[0] != "n":
             target.finish = partial(_bytes, bytes if node[0] == "B" else bytearray)
             return
-        dtype, shape = numpy_dtype(node[2]), tuple(node[3])
+        dtype = numpy_dtype(node[2])
+        shape = tuple(node[3])
         if any(type(n) is not int or n < 0 for n in shape):
             raise MalformedState(f"array {entry.name!r} has an impossible shape")
         count = math.prod(shape)

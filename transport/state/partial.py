@@ -38,7 +38,8 @@ def partial_folder(parent: Path, name: str) -> Iterator[Path]:
 @contextmanager
 def _lock(folder: Path) -> Iterator[bool]:
     """Try to lock a folder, and yield whether that has worked. Some file systems have no locks."""
-    descriptor, is_locked = os.open(folder, os.O_RDONLY | os.O_DIRECTORY), False
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    is_locked = False
     try:
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

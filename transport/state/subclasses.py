@@ -46,7 +46,8 @@ class Recipe(NamedTuple):
 
 def recipe_of(tensor: torch.Tensor) -> Recipe | None:
     """Return the recipe of a subclass instance, or None if another process could not follow it."""
-    kind, context = type(tensor), torch_inside.context_of(tensor)
+    kind = type(tensor)
+    context = torch_inside.context_of(tensor)
     recipe = Recipe(kind.__module__, kind.__qualname__, context, tensor.shape, tensor.stride())
     has_tensors = all(isinstance(one, torch.Tensor) for one in torch_inside.inner_attributes(tensor).values())
     return recipe if has_tensors and _is_plain(context) and recipe.find_class() is kind else None

@@ -158,7 +158,8 @@ def device_type(device: torch.device) -> str:
 
 def contiguous_stride(shape: Sequence[int]) -> tuple[int, ...]:
     """Return the row-major strides of a shape, in elements."""
-    strides, step = [], 1
+    strides = []
+    step = 1
     for n in reversed(shape):
         strides.append(step)
         step *= max(n, 1)

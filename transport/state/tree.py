@@ -152,7 +152,8 @@ class _Encoder:
     def _add(self, path: str, tensor: torch.Tensor, dist: DistSpec | None = None) -> int:
         if self._inline:
             raise UnsupportedState(path, "a tensor or array cannot be a dict key or the member of a set")
-        name, n = path, 1
+        name = path
+        n = 1
         while name in self._names:
             n += 1
             name = f"{path}~{n}"
@@ -305,7 +306,8 @@ class _Decoder:
             return node
         if not node or not isinstance(node[0], str):
             raise MalformedState("the encoded state contains a JSON array without a type tag")
-        tag, args = node[0], node[1:]
+        tag = node[0]
+        args = node[1:]
         if tag in LEAF_TAGS:
             return self._leaves[args[0]]
         plain = _PLAIN.get(tag)

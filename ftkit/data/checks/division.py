@@ -101,7 +101,8 @@ class Division:
         self.verdict = self.verdict or self._measure()
 
     def _measure(self) -> DataVerdict | None:
-        loader, sharder = self.loader, sharding.sharder_of(self.loader)
+        loader = self.loader
+        sharder = sharding.sharder_of(self.loader)
         if has_order(loader):
             if sharder is None or sharding.world_size_of(sharder) < self.num_ranks:
                 return self._judge(loader, sharder)

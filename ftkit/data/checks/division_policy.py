@@ -113,7 +113,8 @@ class DivisionPolicy:
 
     def refuse_parts(self, orders_differ: bool) -> None:
         """Raise `ConfigError` if each replica has its own part of the data. All must call this together."""
-        loader, planned = unwrapped(self._division.loader), self._manager.planned_replicas()
+        loader = unwrapped(self._division.loader)
+        planned = self._manager.planned_replicas()
         sharder = sharding.sharder_of(loader)
         is_as_under_ddp = self._division.is_split or (
             sharder is not None and sharding.world_size_of(sharder) > self._division.num_ranks
@@ -151,7 +152,8 @@ class DivisionPolicy:
 
     def announce(self, num_steps: Callable[[], int], *, is_dealt: bool) -> None:
         """Say who divides the data, after this process's first step on it."""
-        verdict, num_ranks = self._division.verdict, self._division.num_ranks
+        verdict = self._division.verdict
+        num_ranks = self._division.num_ranks
         if verdict and verdict.kind is DataKind.SHARES:
             who = f"the script divides {self._label} among {num_ranks} rank(s) ({verdict.evidence})"
         elif is_dealt:

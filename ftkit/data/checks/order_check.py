@@ -200,6 +200,7 @@ class OrderCheck(Feature):
 
     def on_commit(self) -> None:
         """Forget the draws of the step."""
-        self._drawn, self._new_epoch = {}, None
+        self._drawn = {}
+        self._new_epoch = None
 
     on_abort = on_commit

@@ -43,9 +43,10 @@ def _set_up(loader: Any, *, is_seeded: bool) -> None:
         attributes = getattr(part, "__dict__", {})
         if isinstance(part, DataLoader):
             attributes.update({KEPT_ITERATOR: None, "persistent_workers": False})
-        for name in ("seed", "initial_seed") if is_seeded else ():
-            if isinstance(attributes.get(name), int):
-                attributes[name] = 0
+        if is_seeded:
+            for name in ("seed", "initial_seed"):
+                if isinstance(attributes.get(name), int):
+                    attributes[name] = 0
 
 
 def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
@@ -60,8 +61,9 @@ def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:
     try:
         with undone(loader) as generators:
             _set_up(loader, is_seeded=is_seeded)
-            for generator in generators if is_seeded else ():
-                generator.seed(0)
+            if is_seeded:
+                for generator in generators:
+                    generator.seed(0)
             if sharding.has_indices(loader):
                 return _read_indexed(loader, loads=loads)
             return Reading(fields_of(islice(iterate(loader), BATCHES)), length_of(loader))

@@ -126,9 +126,11 @@ def _has_outer_state(part: Any) -> bool:
 
 def can_repeat(loader: Any) -> bool:
     """Return whether a loader holds nothing that a reading would use up, such as a generator or a file."""
-    stream, indexed = loader, None
+    stream = loader
+    indexed = None
     if sharding.has_indices(loader):
-        stream, indexed = sharding.samplers_of(loader), loader.dataset
+        stream = sharding.samplers_of(loader)
+        indexed = loader.dataset
     elif type(loader) is DataLoader:
         stream = loader.dataset
     return not any(

@@ -101,9 +101,11 @@ class _Download:
         stream = next(
             (codec.open(stream) for magic, codec in _CODECS.items() if re.match(magic, start)), stream
         )
-        crc, left = 0, self.offset
+        crc = 0
+        left = self.offset
         while left and (data := stream.read(min(left, 1 << 20))):
-            crc, left = zlib.crc32(data, crc), left - len(data)
+            crc = zlib.crc32(data, crc)
+            left = left - len(data)
         if crc != self._crc:
             raise (
                 EOFError("it ends earlier now") if left else ArchiveError("it has changed while it was read")
@@ -126,7 +128,8 @@ class _Checked:
         self._next_header = 0
 
     def read(self, size: int) -> bytes:
-        read, offset = self._download.read, self._download.offset
+        read = self._download.read
+        offset = self._download.offset
         ahead = self._next_header - offset  # It is negative once the checks have ended.
         data = read(size if ahead < 0 else min(size, ahead) or tarfile.BLOCKSIZE, may_end=ahead < 0)
         if not ahead and data != bytes(tarfile.BLOCKSIZE):

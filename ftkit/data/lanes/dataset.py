@@ -90,7 +90,8 @@ class Lanes(IterableDataset[object]):
         self._transform = transform
 
     def _identity_of(self, number: int) -> int:
-        order, shards = self._division.order, self._division.num_shards or 0
+        order = self._division.order
+        shards = self._division.num_shards or 0
         described = order and order(shards - self.num_lanes + number)
         return zlib.crc32(ascii((number, self.interleave, self.repeat, self._seed, described)).encode())
 

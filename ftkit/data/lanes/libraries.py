@@ -84,7 +84,8 @@ def divide(source: Any) -> LaneLayout:
         seeds = [copy.deepcopy(stage.generator).random() for stage in stages if hasattr(stage, "generator")]
         found = (getattr(stage, "probabilities", None) for stage in stages)
         weights = {id(one): one for one in found if one is not None}
-        files, source = _files(source), copy.copy(source)
+        files = _files(source)
+        source = copy.copy(source)
         source._ex_iterable = _flattened(source._ex_iterable)
         return LaneLayout(
             partial(_shard, source),
@@ -182,9 +183,10 @@ def reproducible(stream: Any, epoch: int, seed: int) -> Any:
 
 def use_weights(lane: Any, by_id: Mapping[int, list[float]]) -> None:
     """Give the mixtures of a lane other lists of probabilities, which the library's copies then share."""
-    for stage in _stages(lane) if by_id else ():
-        if id(getattr(stage, "probabilities", None)) in by_id:
-            stage.probabilities = by_id[id(stage.probabilities)]
+    if by_id:
+        for stage in _stages(lane):
+            if id(getattr(stage, "probabilities", None)) in by_id:
+                stage.probabilities = by_id[id(stage.probabilities)]
 
 
 @contextmanager
@@ -199,8 +201,9 @@ def in_order() -> Iterator[None]:
         yield
     finally:
         _readers.discard(threading.get_ident())
-        for owner, name, theirs, _ in () if _readers else patches:
-            setattr(owner, name, theirs)
+        if not _readers:
+            for owner, name, theirs, _ in patches:
+                setattr(owner, name, theirs)
 
 
 @cache
@@ -215,7 +218,8 @@ def _patches(library: Any) -> list[tuple[object, str, object, object]]:
     def follow(stage: Any) -> Iterator[int]:
         """Follow a change of the probabilities at once. The library chooses 1,000 sources ahead."""
         while True:
-            before, choices = copy.copy(stage.probabilities), choose(stage)
+            before = copy.copy(stage.probabilities)
+            choices = choose(stage)
             while not isinstance(before, list) or stage.probabilities == before:
                 yield next(choices)
 

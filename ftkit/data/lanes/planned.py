@@ -75,7 +75,8 @@ class PlannedLanes(LanedSource):
         owned = {slot: table.owned_by((_PLANNED, slot)) for slot in slots}
         cursors = {key: cursor for held in owned.values() for key, cursor in held.items()}
         ready = self._pool.ready(cursors, moved, needs_all=False)
-        reports, batches = [], {}
+        reports = []
+        batches = {}
         for slot, held in owned.items():
             due = [table.due([*held])] if held else []
             report, (batch, place) = self._offer(table, slot, held, [key for key in due if key in ready])

@@ -100,7 +100,8 @@ class LaneReader:
                     if isinstance(found, int):
                         reached = max(reached, found)  # A retry replays samples that were already read.
                     elif found.point:
-                        reached, num_failed = cursor.position + (self.batch_size or 1), 0
+                        reached = cursor.position + (self.batch_size or 1)
+                        num_failed = 0
                         cursor = replace(
                             cursor,
                             position=reached,
@@ -130,11 +131,14 @@ class LaneReader:
     def _read(self, place: tuple[int, int], cursor: LaneCursor, block: int) -> Iterator[Loaded | int]:
         samples = self._samples(place, cursor, block)
         size = self.batch_size or 1
-        reached, mark, point = 0, (0, 0), cursor.point
+        reached = 0
+        mark = (0, 0)
+        point = cursor.point
         pause = time.monotonic() + SLICE_S
         checked: dict[int, Any] = {}  # The cursors of older releases have no mark, but their points a digest.
         while reached < cursor.position and (found := next(samples, None)):
-            reached, point = found[0] + 1, found[2]
+            reached = found[0] + 1
+            point = found[2]
             if found[0] == cursor.mark[0]:
                 mark = _mark_of(*found[:2])
             if not cursor.mark[1] and 0 <= found[0] - cursor.point.position < CHECKED * block:
@@ -186,7 +190,8 @@ class LaneReader:
         differ now, none of them has been used, and the positions begin again at 0.
         """
         self._seed(*place, "open")
-        start, mix = cursor.point, [[*weights] for weights in self.lanes.mix]
+        start = cursor.point
+        mix = [[*weights] for weights in self.lanes.mix]
         stream: Any = self.lanes.open(*place, mix)
         has_state = trusts and hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")
         if start.state:

@@ -142,7 +142,8 @@ class LanedSource:
 
     def label(self, epoch: int, spots: Sequence[Spot]) -> str:
         """Return the offsets and the files of these batches."""
-        lanes, size = self._lanes, self._loader.batch_size or 1
+        lanes = self._lanes
+        size = self._loader.batch_size or 1
         sizes = self._committed_table(epoch).sizes
         return "; ".join(
             f"samples {at} to {at + size - 1} of {lanes.name_of(lanes.locate(epoch, number, sizes)[0])}"
@@ -300,7 +301,8 @@ class LanedSource:
         return partial(self._return_to, self._committed, self._spots)
 
     def _return_to(self, committed: dict[int, LaneTable], spots: dict[tuple[int, int], Spot]) -> None:
-        self._committed, self._draws = committed, {}
+        self._committed = committed
+        self._draws = {}
         self._spots = spots | self._spots
 
     def name_waiting(self, name: str, *, has_ended: bool) -> None:
@@ -308,15 +310,16 @@ class LanedSource:
 
         That is a very long lane, or one of a function if the training `has_ended` before any lane has.
         """
-        for table in () if self._has_named_waiting else self._committed.values():
-            longest = (
-                max((cursor.position for cursor in table.cursors.values()), default=0) // table.batch_size
-            )
-            are_all_open = table.num_begun == len({cursor.number for cursor in table.cursors.values()})
-            is_suspect = longest >= _LONG or (has_ended and are_all_open and self._lanes.is_function)
-            if is_suspect and (waiting := table.num_waiting()):
-                self._has_named_waiting = True
-                logger.warning(_WAITING, waiting, table.num_lanes, name, longest)
+        if not self._has_named_waiting:
+            for table in self._committed.values():
+                longest = (
+                    max((cursor.position for cursor in table.cursors.values()), default=0) // table.batch_size
+                )
+                are_all_open = table.num_begun == len({cursor.number for cursor in table.cursors.values()})
+                is_suspect = longest >= _LONG or (has_ended and are_all_open and self._lanes.is_function)
+                if is_suspect and (waiting := table.num_waiting()):
+                    self._has_named_waiting = True
+                    logger.warning(_WAITING, waiting, table.num_lanes, name, longest)
 
     def close(self) -> None:
         """Stop the workers."""
@@ -331,6 +334,9 @@ class LanedSource:
         if saved != self.save():
             self._spots = {}
         self._committed = msgspec.json.decode(saved, type=dict[int, LaneTable])
-        for table in self._committed.values() if is_resume else ():
-            table.cursors = {key: replace(cursor, is_resumed=True) for key, cursor in table.cursors.items()}
+        if is_resume:
+            for table in self._committed.values():
+                table.cursors = {
+                    key: replace(cursor, is_resumed=True) for key, cursor in table.cursors.items()
+                }
         self._draws = {}

@@ -141,8 +141,9 @@ class LaneTable(Struct):
         ends = {
             one.number: one.position for one in sorted(self.cursors.values(), key=lambda one: one.position)
         }
-        for key, cursor in self.cursors.items() if self.mix else ():  # Older releases stored none.
-            self.cursors[key] = replace(cursor, mixes=(*cursor.mixes, (ends[cursor.number], self.mix)))
+        if self.mix:  # Older releases stored none.
+            for key, cursor in self.cursors.items():
+                self.cursors[key] = replace(cursor, mixes=(*cursor.mixes, (ends[cursor.number], self.mix)))
         self.mix = mix
 
     def grown(self, num_lanes: int, identity: int, files: int) -> LaneTable:
@@ -214,26 +215,28 @@ class LaneTable(Struct):
         share = max(1, len(self.cursors) // len(held)) if self.interleaves and is_free else 1
         needy = [owner for owner, keys in held.items() for _ in range(share - len(keys))]
         moved = []
-        for key, cursor in sorted(self.cursors.items(), key=lambda item: item[1].replay) if needy else ():
-            replayed = self.num_replayed + (0 if is_free else cursor.replay // self.batch_size + _OPENING)
-            if not needy or replayed * _TRAINED_PER_REPLAYED > self.num_dealt:
-                break
-            # A lane has one owner per step, so that `settle` can take back the batches of a single replica.
-            if len(held[cursor.owner]) > share and key not in self.drawn:
-                held[cursor.owner].remove(key)
-                self._give(key, needy.pop(), held)
-                self.num_replayed = replayed
-                moved.append(key)
+        if needy:
+            for key, cursor in sorted(self.cursors.items(), key=lambda item: item[1].replay):
+                replayed = self.num_replayed + (0 if is_free else cursor.replay // self.batch_size + _OPENING)
+                if not needy or replayed * _TRAINED_PER_REPLAYED > self.num_dealt:
+                    break
+                # A lane has one owner per step, so that `settle` can take back one replica's batches.
+                if len(held[cursor.owner]) > share and key not in self.drawn:
+                    held[cursor.owner].remove(key)
+                    self._give(key, needy.pop(), held)
+                    self.num_replayed = replayed
+                    moved.append(key)
         return moved
 
     def _split(self, idle: Iterable[Owner]) -> None:
         """Give each idle rank every second batch of another rank's cursor."""
         keys = deque(sorted(self.cursors, key=lambda key: self.cursors[key].stride))
-        for owner in idle if keys else ():
-            key = keys.popleft()
-            second = self.following(self.cursors[key])
-            self.cursors[key] = first = replace(self.cursors[key], stride=2 * self.cursors[key].stride)
-            keys += key, self._add(replace(first, owner=owner, position=second))
+        if keys:
+            for owner in idle:
+                key = keys.popleft()
+                second = self.following(self.cursors[key])
+                self.cursors[key] = first = replace(self.cursors[key], stride=2 * self.cursors[key].stride)
+                keys += key, self._add(replace(first, owner=owner, position=second))
 
     def following(self, cursor: LaneCursor) -> int:
         """Return the position of a cursor after its next batch."""

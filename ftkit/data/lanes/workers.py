@@ -199,7 +199,8 @@ class Pool:
         if not self._workers:
             reader = LaneReader(self._stream, loader.batch_size, loader.drop_last, loader.collate_fn)
             self._workers = [LaneWorker(loader, reader, number) for number in (*range(loader.num_workers), 0)]
-        self.epoch, self._block = epoch, block
+        self.epoch = epoch
+        self._block = block
 
     def _open(self, key: int, cursor: LaneCursor, *, seeks: bool) -> None:
         self._drop(key)

@@ -58,8 +58,9 @@ def measure(args: Namespace, directory: Path, progress: Progress) -> Row:
             job.start()
             wait_commits(job, job.names, dice.randint(1, STEPS_PER_ROUND), 0.0, groups)
             time.sleep(dice.uniform(0, STEP_S))
-            for life in job.history.lives if how is SIGKILL else ():
-                kill(life.pid)
+            if how is SIGKILL:
+                for life in job.history.lives:
+                    kill(life.pid)
         kept = _continued(kept, job)
         trained = [line.step for line in job.history.commits_of_all]
         counts["failed_resumes"] += min(trained) != stored + 1
@@ -120,6 +121,7 @@ def _continued(earlier: list[Line], job: LocalJob) -> list[Line]:
 def _stored(directory: Path) -> tuple[int, set[str]]:
     """Return the step of the newest complete checkpoint, and the folder names of newer partial ones."""
     checkpoints = CheckpointStore(directory).checkpoints()
-    step, names = max((one.step for one in checkpoints), default=0), {one.name for one in checkpoints}
+    step = max((one.step for one in checkpoints), default=0)
+    names = {one.name for one in checkpoints}
     found = [FOLDER.fullmatch(path.name) for path in directory.glob("*")]
     return step, {name[0] for name in found if name and name[0] not in names and int(name[1]) > step}

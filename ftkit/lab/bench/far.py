@@ -24,7 +24,8 @@ from ftkit.lab.faults.netns import missing
 from ftkit.lab.history import History
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup, find_script
 
-CONTEXT, BATCH = 64, 2
+CONTEXT = 64
+BATCH = 2
 MODEL = ("--width", 320, "--layers", 8, "--context", CONTEXT, "--lr", 1e-3, "--warmup", 50)
 """The `train_lm.py` arguments for a model of ten million parameters."""
 DDP_STEPS = 10
@@ -35,7 +36,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
     DDP runs over the slow link for only a few steps, which is enough to measure its speed.
     """
-    groups, steps = args.groups, args.steps
+    groups = args.groups
+    steps = args.steps
     if not 2 <= args.sync_every <= steps:
         raise ConfigError(
             f"--steps {steps}: must be at least --sync-every {args.sync_every}, "

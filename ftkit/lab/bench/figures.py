@@ -99,7 +99,8 @@ def compare(plain: str, pairs_ms: Sequence[tuple[float, float]]) -> Row:
     Each pair in `pairs_ms` is (step time without ftkit, step time with ftkit). `plain` names the baseline in
     the result keys, for example "ddp".
     """
-    extra, ratio = [kit - own for own, kit in pairs_ms], [kit / own for own, kit in pairs_ms]
+    extra = [kit - own for own, kit in pairs_ms]
+    ratio = [kit / own for own, kit in pairs_ms]
     return {
         f"{plain}_p50_ms": median([own for own, _ in pairs_ms]),
         "step_p50_ms": median([kit for _, kit in pairs_ms]),

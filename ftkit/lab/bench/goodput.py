@@ -135,7 +135,8 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
         raise ConfigError("--groups 1: must be at least 2 with --trace")
     args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
     _check(args)
-    periods, failure = trace.read(args.trace, given.get("groups")), given.get("failure", "host")
+    periods = trace.read(args.trace, given.get("groups"))
+    failure = given.get("failure", "host")
     nodes = {node for period in periods for node in period.nodes}
     if args.period_ms is None:
         args.period_ms = 1000.0
@@ -171,7 +172,8 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
     for number in range(1, (args.trials or TRIALS) + 1):
         progress(f"run {number} of {args.trials or TRIALS}")
         trials.append(_compare(args.systems, run_system, "of machine time", progress))
-    notes, floor_s = trials[0].notes, trace.floor_s(periods)
+    notes = trials[0].notes
+    floor_s = trace.floor_s(periods)
     rows = [ranking.combine(runs) for runs in zip(*(trial.rows for trial in trials), strict=True)]
     curves = median_curves([curve for trial in trials for curve in trial.curves])
     if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.5 * args.period_ms]:
@@ -224,7 +226,9 @@ def _compare(
 ) -> SystemRuns:
     """Run each installed system."""
     names, notes = installed(names, progress)
-    rows, each, curves = [], [], []
+    rows = []
+    each = []
+    curves = []
     for number, name in enumerate(names, 1):
         progress(f"{name} ({number} of {len(names)}): starting")
         try:

@@ -84,7 +84,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
     The result has one row per parallelism under "rows", and one row per parallelism and fault under "faults".
     If a run fails, its row has the message under the key "error".
     """
-    device, groups, steps = args.device, args.groups, args.steps
+    device = args.device
+    groups = args.groups
+    steps = args.steps
     if groups > 4 or steps < 2:
         raise ConfigError("--groups must be between 2 and 4, and --steps must be at least 2")
     faults = _chosen_faults(args.faults)
@@ -99,7 +101,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if not gpus and "pg-heal" in faults:
         faults.remove("pg-heal")
         notes.append("pg-heal is skipped, because replicas on one host do not heal over gloo")
-    rows, fault_rows = [], []
+    rows = []
+    fault_rows = []
     for name in models:
         ranks = RANKS[name]
         row: Row = {"model": f"{name}, {groups} x {ranks}"}
@@ -181,7 +184,8 @@ def _job(flags: dict[str, Any], variant: Variant) -> Iterator[LocalJob]:
 
 
 def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
-    groups, begun = len(job.names), time.monotonic()
+    groups = len(job.names)
+    begun = time.monotonic()
     wait_commits(job, job.names, steps, begun, groups)
     times = commits(job, job.names[0], begun, groups)
     row: Row = {"step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)])}

@@ -73,7 +73,8 @@ def heal_over_group(job: LocalJob) -> list[Row]:
 
 def periodic_checkpoints(job: LocalJob) -> list[Row]:
     """Measure the longest step until the job has written three checkpoints."""
-    begun, events = time.monotonic(), partial(job.history.lines, job.names[0], "event")
+    begun = time.monotonic()
+    events = partial(job.history.lines, job.names[0], "event")
     job.wait_for(lambda: sum(line.kind == "checkpoint" for line in events()) >= 3, "three checkpoints")
     return [_recovery(job, "periodic checkpoints", begun, len(job.names))]
 

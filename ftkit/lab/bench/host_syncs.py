@@ -26,7 +26,8 @@ class _Operators(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(kind is not torch.Tensor for kind in types):
             return NotImplemented  # A DTensor calls the operator again with its local tensor.
-        name, kwargs = func.overloadpacket.__name__, kwargs or {}
+        name = func.overloadpacket.__name__
+        kwargs = kwargs or {}
         result = func(*args, **kwargs)
         if name in ("copy_", "_to_copy"):
             source = args[name == "copy_"]

@@ -92,8 +92,11 @@ def _trial(
     trials that all arrived at the same point of a step would share an error of up to one step.
     `usual_peaks` maps the pid of each other group to the peak memory of its steps without a join.
     """
-    history, groups, (*survivors, victim) = job.history, len(job.names), job.names
-    old, launcher = history.newest_life(victim), job.launches[victim].process
+    history = job.history
+    groups = len(job.names)
+    (*survivors, victim) = job.names
+    old = history.newest_life(victim)
+    launcher = job.launches[victim].process
     launcher.send_signal(signal.SIGSTOP)  # The survivors first train without the victim.
     try:
         job.victim(victim).strike("kill")

@@ -55,7 +55,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         ddp_bytes = call("cost_of_step", 3)[0]["bytes"]
     with on_call("with_diloco", {"sync_every": 10**9}, args.groups) as (_, call):  # No round takes place.
         extra_us = [extra for of_one in call("overheads_us", 20, 100) for extra in of_one]
-    dice, kills = random.Random(args.seed), list[Row]()
+    dice = random.Random(args.seed)
+    kills = list[Row]()
     with _job(args) as job:
         (alone_s, _), [(step_s, sent), *_] = job.alone_and_together(job.names[0], progress)
         for number in range(2 * args.trials):
@@ -84,7 +85,8 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     The fastest group is timed alone, and then together with the other groups. A step takes `period_ms /
     speed` milliseconds. The groups do not wait for each other, because `fragment_sync_delay` is None.
     """
-    args.groups, args.quantize = len(args.speeds), None
+    args.groups = len(args.speeds)
+    args.quantize = None
     fastest = args.speeds.index(max(args.speeds))
     with _job(args) as job:
         (alone_s, _), costs = job.alone_and_together(job.names[fastest], progress)
@@ -171,7 +173,8 @@ class DiLoCoJob(LocalJob):
         The averages include the cost of synchronization. Times are in seconds. `names` must list all groups
         that are currently training.
         """
-        since, found = time.monotonic(), []
+        since = time.monotonic()
+        found = []
         self.wait_rounds(names, ROUNDS + 2, since, len(names))
         for name in names:
             # Skip the first round, which began before all groups had joined.
@@ -185,7 +188,8 @@ class DiLoCoJob(LocalJob):
 
         Return how long the surviving groups paused, and how many inner steps they lost.
         """
-        members, survivors = len(self.names), [name for name in self.names if name != victim]
+        members = len(self.names)
+        survivors = [name for name in self.names if name != victim]
         self.wait_rounds(self.names, 2, time.monotonic(), members)
         if not in_round:
             time.sleep(dice.uniform(0.1, 0.4) * self._interval_s)

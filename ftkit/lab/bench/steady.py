@@ -28,7 +28,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
     ranks, the model is sharded over them, and the baseline is torch's HSDP over the ranks of all groups.
     With `args.unsharded`, the baseline is torch's DDP over those ranks.
     """
-    groups, ranks, pairs = args.groups, args.nproc_per_group, args.pairs
+    groups = args.groups
+    ranks = args.nproc_per_group
+    pairs = args.pairs
     model = args.model or ("tiny" if ranks == 1 else "medium")
     steps = args.steps or (20 if model == "medium" else 100)
     shards = 1 if args.unsharded else ranks

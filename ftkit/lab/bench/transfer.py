@@ -44,7 +44,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     else:
         methods += THEIRS
     for size in args.sizes:
-        need, free = 3 * (size << 20) + SLACK, available_memory()
+        need = 3 * (size << 20) + SLACK
+        free = available_memory()
         if need > free:
             notes.append(f"{size} MiB skipped: needs {need >> 20} MiB of memory, {free >> 20} available")
             progress(notes[-1])
@@ -79,7 +80,8 @@ def _measure_size(
     rounds: dict[str, list[TransferTurn]] = {name: [] for name in methods}
     spawn = multiprocessing.get_context("spawn")
     with Side(ctx=spawn) as here, Side(ctx=spawn) as there:
-        source, receiver = here.hold(size << 20, source=True), there.hold(size << 20, source=False)
+        source = here.hold(size << 20, source=True)
+        receiver = there.hold(size << 20, source=False)
         right = source.digest()
         for turn in range(reps + 1):
             for name in [*rounds]:

@@ -49,11 +49,13 @@ class Stopwatch:
             self._before: int | None = memory("VmRSS")
         except OSError:
             self._before = None  # Resetting the peak is not permitted on this system.
-        self._cpu, self._started = time.process_time(), time.perf_counter()
+        self._cpu = time.process_time()
+        self._started = time.perf_counter()
 
     def read(self) -> Spent:
         """Return the resources used since construction."""
-        seconds, cpu_s = time.perf_counter() - self._started, time.process_time() - self._cpu
+        seconds = time.perf_counter() - self._started
+        cpu_s = time.process_time() - self._cpu
         extra = None if self._before is None else max(0, memory("VmHWM") - self._before)
         return Spent(seconds, cpu_s, extra)
 

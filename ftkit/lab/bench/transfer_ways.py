@@ -205,7 +205,9 @@ def torchft_gloo() -> Way:
     """
     groups: Any = importlib.import_module("torchft.process_group")
     theirs: Any = importlib.import_module("torchft.checkpointing.pg_transport")
-    limit, held, stores = timedelta(seconds=LIMIT_S), State(), list[TCPStore]()
+    limit = timedelta(seconds=LIMIT_S)
+    held = State()
+    stores = list[TCPStore]()
     group = groups.ProcessGroupGloo(timeout=limit)
     transport: Any = theirs.PGTransport(group, limit, torch.device("cpu"), state_dict=lambda: held)
 

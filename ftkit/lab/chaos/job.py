@@ -84,7 +84,8 @@ class ChaosJob(LocalJob):
         if self._machines is None:
             self.launch(name, self._ways[name].urls)
         else:
-            address, wrap = self._machines.address(name), self._machines.command(name)
+            address = self._machines.address(name)
+            wrap = self._machines.command(name)
             self.launch(name, self._ways[name].urls, wrap=wrap, bind=address, advertise=address)
 
     def look(self) -> list[Line]:
@@ -93,7 +94,8 @@ class ChaosJob(LocalJob):
         Every `GAUGE_EVERY_S` seconds, also measure the resource usage of the job's processes, to detect
         leaks.
         """
-        lines, now = super().look(), time.monotonic()
+        lines = super().look()
+        now = time.monotonic()
         if now >= self._next_reading:
             self._next_reading = now + GAUGE_EVERY_S
             self._drain_hung(now)
@@ -150,7 +152,8 @@ class ChaosJob(LocalJob):
 
         A temporary fault, such as a network partition, is undone by a later call of `look`.
         """
-        kind, name = fault.kind, self.name_of(fault)
+        kind = fault.kind
+        name = self.name_of(fault)
         if TABLE[kind].act:
             return super().strike(fault)
         self.note("fault", kind=kind, replica="" if fault.victim < 0 else name)
@@ -183,7 +186,8 @@ class ChaosJob(LocalJob):
 
     def _disturb(self, name: str, fault: Fault) -> Undo | None:
         """Inject a fault between a group and etcd, and wait until it has hit some of the group's traffic."""
-        proxy, lease_ttl = self._ways[name], self.setup.lease_ttl
+        proxy = self._ways[name]
+        lease_ttl = self.setup.lease_ttl
         before = proxy.num_hits
         undo = proxy.strike(fault.kind, fault.chance, lease_ttl)
 

@@ -237,7 +237,8 @@ class Live:
         for name, request in [*self._requests.items()]:
             if request.fault.kind != fault.kind and time.monotonic() > request.at + PENDING_S:
                 self._withdraw(name)
-        targets, suffering = self.roster.targets, self.lasting.victims | self._requests.keys()
+        targets = self.roster.targets
+        suffering = self.lasting.victims | self._requests.keys()
         if not targets or (fault.victim < 0 and suffering):
             return False
         quorum_id, since = self._stable_since
@@ -256,7 +257,8 @@ class Live:
 
         A fault that the trainer injects into itself is only requested; see `wait_for_requests`.
         """
-        kind, targets = fault.kind, self.roster.targets
+        kind = fault.kind
+        targets = self.roster.targets
         if reason := why_impossible(kind, Roster(trains_locally=self.roster.trains_locally)):
             raise ConfigError(reason)
         if not targets:
@@ -275,7 +277,8 @@ class Live:
         return f"{kind} of {', '.join(target.replica_id for target in chosen)}"
 
     def _signal(self, fault: Fault, target: Record) -> str:
-        name, pid = target.replica_id, target.pid
+        name = target.replica_id
+        pid = target.pid
         victim = Victim(name, pid, self.journal, lambda: not why_not(target, self.job))
         end = time.monotonic() + fault.lasting
         undo = (
@@ -307,7 +310,8 @@ class Live:
 
     def _request(self, fault: Fault, target: Record) -> str:
         """Ask a trainer to inject a fault into itself when it reaches the fault's phase."""
-        name, orders = target.replica_id, Orders.of_process(target.pid)
+        name = target.replica_id
+        orders = Orders.of_process(target.pid)
         if orders is None:  # The process has just exited, or was started without the injector.
             raise NoEffect(f"{name} (pid {target.pid}) does not run the fault injector")
         journal = str(self.journal.resolve()) if self.journal else ""

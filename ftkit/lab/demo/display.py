@@ -141,7 +141,8 @@ class LiveDisplay(Display):
         for name in ("quorum", "step", "loss", "steps/s"):
             table.add_column(name, justify="right", min_width=7)
         for replica in replicas:
-            state, last = state_of(history, replica), history.last_commit(replica)
+            state = state_of(history, replica)
+            last = history.last_commit(replica)
             life = history.newest_life(replica)
             table.add_row(
                 replica,

@@ -193,7 +193,8 @@ def _back(history: History, fault: Incident, others: Iterable[str]) -> Return | 
         return None
     zero = fault.at if fault.thawed_at is None else fault.thawed_at
     last = {e.kind: e for e in _between(history.lines(victim, "event"), fault.at, first.monotonic)}
-    healing, healed = last.get("healing"), last.get("healed")
+    healing = last.get("healing")
+    healed = last.get("healed")
     transfers = [last[kind] for kind in ("healed", "streamed") if kind in last]
     started = next((s for s in history.lines(victim, "start") if s.monotonic > fault.at), None)
     gaps = {r: _across(history.commits(r), first.epoch - 1) for r in others}

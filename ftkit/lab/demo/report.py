@@ -55,11 +55,9 @@ def recovered(recoveries: Sequence[Recovery]) -> DemoClaim:
 
 def resumed(resume: Resume) -> DemoClaim:
     """Check that after all groups were killed, training resumed at the step that follows a checkpoint."""
-    name, saved, first = (
-        "the job survives the loss of all replicas",
-        resume.checkpoint_step,
-        resume.first_step,
-    )
+    name = "the job survives the loss of all replicas"
+    saved = resume.checkpoint_step
+    first = resume.first_step
     if saved is None or first is None:
         why = "no checkpoint was loaded" if saved is None else "no step was committed after the restart"
         return DemoClaim(name=name, ok=False, detail=why)
@@ -72,7 +70,8 @@ def learned(losses: Sequence[float], *, by_rounds: bool = False) -> DemoClaim:
 
     A round of local training has several steps, so fewer rounds than steps are needed.
     """
-    name, size = "the model learns", 2 if by_rounds else 5
+    name = "the model learns"
+    size = 2 if by_rounds else 5
     if len(losses) < (MIN_ROUNDS if by_rounds else MIN_STEPS):
         return DemoClaim(name=name, ok=False, detail=f"only {len(losses)} steps")
     first, last = sum(losses[:size]) / size, sum(losses[-size:]) / size
@@ -132,7 +131,8 @@ def make_report(
     job: ShownJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
 ) -> DemoReport:
     """Measure the cost of each fault, run the final checks, write the charts, and return the report."""
-    history, picture = job.history, job.setup.folder / "pace-light.svg"
+    history = job.history
+    picture = job.setup.folder / "pace-light.svg"
     resume = None if job.all_killed_at is None else measure_resume(history, job.all_killed_at)
     until = math.inf if resume is None else resume.at
     recoveries = [measure(history, incident) for incident in incidents(history) if incident.at < until]
@@ -151,7 +151,8 @@ def make_report(
         ),
         learned([loss for _, loss in losses(history)], by_rounds=history.trains_locally),
     )
-    usual, lineage = usual_step_s(history), history.lineage()
+    usual = usual_step_s(history)
+    lineage = history.lineage()
     marks = [mark(recovery) for recovery in recoveries]
     if resume is not None:
         marks.append(FaultMark(resume.at, job.names[-1], "all killed; they resume from a checkpoint"))
@@ -178,7 +179,8 @@ def make_report(
 
 def mark(recovery: Recovery) -> FaultMark:
     """Return the chart annotation that names a fault and the pause that it caused."""
-    fault, pause = recovery.fault, recovery.longest_pause_ms
+    fault = recovery.fault
+    pause = recovery.longest_pause_ms
     did = "killed" if fault.kind == "SIGKILL" else "frozen"
     told = "" if pause is None else f"; the others pause {pause / 1000:.1f} s"
     return FaultMark(fault.at, fault.victim, f"{fault.victim} {did}{told}")

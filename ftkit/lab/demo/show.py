@@ -21,7 +21,8 @@ CALM_S = 1.0
 
 The wait keeps the cost of one fault separate from the cost of the previous fault.
 """
-MIN_STEPS, MIN_ROUNDS = 20, 6
+MIN_STEPS = 20
+MIN_ROUNDS = 6
 """How many steps, or rounds of local training, the report needs to show that the model learns."""
 
 
@@ -40,7 +41,8 @@ def stage(
     The seed decides when each fault happens and which replica group it hits. No group is hit twice.
     """
     rng = random.Random(seed)
-    at, faults = 0.0, []
+    at = 0.0
+    faults = []
     kinds = ["kill-in-round" if local else "kill"] * kill + ["freeze"] * freeze
     for kind, victim in zip(kinds, rng.sample(range(groups), len(kinds)), strict=True):
         at += seconds * rng.uniform(0.1, 0.3)
@@ -67,7 +69,8 @@ class ShownJob(LocalJob):
 
     def look(self) -> list[Line]:
         """Poll the job, display the new events, and return the new journal lines."""
-        lines, now = super().look(), time.monotonic()
+        lines = super().look()
+        now = time.monotonic()
         for line in lines:
             text = self._narrator.tell(line)
             if text is not None:

@@ -7,7 +7,9 @@ from signal import SIGKILL, SIGSTOP, SIGTERM, Signals
 
 import msgspec
 
-SHORT, LONG, OUTAGE = "short", "long", "outage"
+SHORT = "short"
+LONG = "long"
+OUTAGE = "outage"
 """The possible durations of a fault.
 
 A `SHORT` fault ends before an etcd lease expires, and a `LONG` fault ends afterwards. An `OUTAGE` lasts until

@@ -35,7 +35,9 @@ from transport.closing import Closing
 
 _CLONE_NEWNET = 0x40000000
 _DEVICE = "/dev/net/tun"
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+_TUNSETIFF = 0x400454CA
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
 _MTU = 9000
 """The maximum packet size of the simulated network, in bytes.
 
@@ -90,8 +92,10 @@ class Machines(Closing):
         bytes_per_s: float = math.inf,
         delay_s: float = 0.0,
     ) -> None:
-        self._hosts, self._networks = tuple(hosts), tuple(networks)
-        self._bytes_per_s, self._delay_s = bytes_per_s, delay_s
+        self._hosts = tuple(hosts)
+        self._networks = tuple(networks)
+        self._bytes_per_s = bytes_per_s
+        self._delay_s = delay_s
         self._run = uuid.uuid4().hex[:8]
         self._cuts: list[tuple[frozenset[bytes], frozenset[bytes]]] = []
         """The network partitions that are in effect.
@@ -243,7 +247,9 @@ class Machines(Closing):
             os.close(fd)
 
     def _deliver(self, packet: bytes, fds: dict[bytes, int]) -> None:
-        source, target = packet[12:16], packet[16:20]  # These are the address offsets of an IPv4 header.
+        # These are the address offsets of an IPv4 header.
+        source = packet[12:16]
+        target = packet[16:20]
         lost = any({source, target} & a and {source, target} & b for a, b in self._cuts)
         if target in fds and not lost:
             self.num_bytes += len(packet)

@@ -89,7 +89,10 @@ def plan(
         kind = deck.pop()
         # Draw every value for every fault, so that one fault's kind does not shift the values of later
         # faults.
-        victim, length, unrest, gap = rng.randrange(groups), rng.random(), rng.random(), rng.uniform(0.4, 1.6)
+        victim = rng.randrange(groups)
+        length = rng.random()
+        unrest = rng.random()
+        gap = rng.uniform(0.4, 1.6)
         chance = rng.random()
         lengths = {
             SHORT: lease_ttl * (0.1 + 0.6 * length),

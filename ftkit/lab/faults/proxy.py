@@ -92,9 +92,12 @@ class Proxy(Closing):
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             listeners.append((listener, url.hostname, url.port))
             self.urls += (f"{url.scheme}://{host}:{listener.getsockname()[1]}",)
-        self.url, self.host, self.port = self.urls[0], host, int(listeners[0][0].getsockname()[1])
+        self.url = self.urls[0]
+        self.host = host
+        self.port = int(listeners[0][0].getsockname()[1])
         self.address = f"{host}:{self.port}"
-        ready, self._closed = threading.Event(), asyncio.Event()
+        ready = threading.Event()
+        self._closed = asyncio.Event()
         self._thread = threading.Thread(
             target=lambda: asyncio.run(self._run(listeners, ready)), name="chaos proxy", daemon=True
         )
@@ -189,7 +192,8 @@ class Proxy(Closing):
         Each connection runs this loop once per direction. The loop ends when either side or an injected fault
         closes the connection.
         """
-        weather, num_passed = CLEAR, 0
+        weather = CLEAR
+        num_passed = 0
         while True:
             arrived_at, data = await arrivals.get()
             while self._weather.silent or (left := arrived_at + self._weather.delay_s - time.monotonic()) > 0:
@@ -198,8 +202,10 @@ class Proxy(Closing):
             if not data:
                 return
             if weather is not self._weather:
-                weather, num_passed = self._weather, 0
-            before, num_passed = num_passed, num_passed + len(data)
+                weather = self._weather
+                num_passed = 0
+            before = num_passed
+            num_passed = num_passed + len(data)
             flip = weather.flip_after
             if answer and flip is not None and before <= flip < num_passed:
                 changed = bytearray(data)

@@ -29,9 +29,10 @@ def drop_packets(pid: int) -> None:
     try:
         with contextlib.suppress(ProcessLookupError, FileNotFoundError), contextlib.ExitStack() as stack:
             stack.callback(os.close, pidfd := open_pidfd(pid))
-            for path in [] if is_ending(pid) else Path(f"/proc/{pid}/fd").iterdir():
-                if path.is_socket():
-                    _silence(copy_descriptor(pidfd, int(path.name)))
+            if not is_ending(pid):
+                for path in Path(f"/proc/{pid}/fd").iterdir():
+                    if path.is_socket():
+                        _silence(copy_descriptor(pidfd, int(path.name)))
     except OSError as error:
         raise ConfigError(
             f"cannot make process {pid} drop packets: {error}; that needs Linux 5.6 and the right to trace "

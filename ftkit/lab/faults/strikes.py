@@ -16,7 +16,8 @@ from ftkit.lab.faults.plan import Fault
 LOOK_S = 0.02
 CONFIRM_S = 20.0
 """How many seconds a busy host may need to show an effect that is due at once."""
-TRIES, RETRY_S = 10, 1.0
+TRIES = 10
+RETRY_S = 1.0
 """How often a planned fault is tried while it has no effect, and the seconds between two tries."""
 Undo = Callable[[], object]
 
@@ -141,7 +142,8 @@ def run_faults(
             break
         if todo and now >= max(begun + todo[0].at, retry_at):
             if job.ready_for(todo[0]):
-                last, num_tries = now, num_tries + 1
+                last = now
+                num_tries = num_tries + 1
                 try:
                     text = job.strike(todo[0])
                 except NoEffect as error:
@@ -152,7 +154,8 @@ def run_faults(
                 else:
                     say(f"{now - begun:6.1f} s  {text}")
                     strikes.append(Strike(fault=todo[0], at=now, text=text))
-                todo, num_tries = todo[1:], 0
+                todo = todo[1:]
+                num_tries = 0
             elif now - max(last, begun + todo[0].at) > patience_s:
                 job.trouble = f"the job did not recover within {patience_s:g} s before {todo[0]}"
         time.sleep(LOOK_S)

@@ -23,7 +23,8 @@ def no_step_undone(history: History) -> Outcome:
 
     Between two synchronization rounds, each inner step must increase the model's step counter by exactly one.
     """
-    check, count = Check("no inner step is undone"), 0
+    check = Check("no inner step is undone")
+    count = 0
     for life in history.lives:
         for before, line in _pairs(life):
             count += 1
@@ -48,14 +49,16 @@ def all_is_sent_once(history: History) -> Outcome:
             if line.version != before.version and line.state.step == before.state.step + 1:
                 sent[line.state][life.replica] = _unsent(before) + 1.0 - _unsent(line)
     rounds = {line.state: line for life in history.lives for line in life.commits if life.rank == 0}
-    check, count = Check("what was learnt is sent once"), 0
+    check = Check("what was learnt is sent once")
+    count = 0
     for before, line in itertools.pairwise(history.lineage()):
         amounts = sent.get(line.state, {})
         total = sum(amounts.values())
         if set(amounts) != set(line.members) or line.step != before.step + 1 or not total:
             continue  # For example, a member died during the round and did not log what it sent.
         count += 1
-        moved, mean = line.shared - before.shared, sum(steps * steps for steps in amounts.values()) / total
+        moved = line.shared - before.shared
+        mean = sum(steps * steps for steps in amounts.values()) / total
         if not _near(moved, mean, line):
             text = f"round {line.step} moved the global state by {moved:.2f} steps, not {mean:.2f}"
             check.complain(rounds[line.state], text)

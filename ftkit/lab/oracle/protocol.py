@@ -51,7 +51,8 @@ def members_logged(history: History) -> Outcome:
             steps[line.epoch].add(line.step)
             if line.epoch not in newest or line.step > newest[line.epoch].step:
                 newest[line.epoch] = line
-            group, rank = (line.epoch, life.replica), (line.epoch, life.replica, life.rank)
+            group = (line.epoch, life.replica)
+            rank = (line.epoch, life.replica, life.rank)
             ranks[group] = max(ranks[group], life.lines[0].ranks)
             reached[rank] = max(reached.get(rank, 0), line.step)
     known = {(life.replica, life.rank) for life in history.lives}
@@ -82,7 +83,8 @@ def one_state_per_version(history: History, tellers: int = 2) -> Outcome:
     The check compares the state hashes that the trainers logged. The report says how many steps were
     compared. That number includes only steps for which at least `tellers` replica groups logged a hash.
     """
-    check, compared = Check("one state per version"), []
+    check = Check("one state per version")
+    compared = []
     known: dict[tuple[Version, int], dict[str, list[Line]]] = defaultdict(lambda: defaultdict(list))
     for line in (line for life in history.lives for line in life.lines if line.sha256):
         # Before the first step, each replica has its own weights. A partly written state has no version.
@@ -123,7 +125,8 @@ def steps_rise_by_one(history: History) -> Outcome:
                 if line.state.step != line.step or (line.state.epoch != line.epoch and not is_ahead):
                     text = f"step {line.step} of quorum {line.epoch} leads to version {line.version}"
                     check.complain(line, f"{life.name}: {text}")
-                at, epoch = line.step, line.epoch
+                at = line.step
+                epoch = line.epoch
     lineage = history.lineage()
     for before, after in itertools.pairwise(lineage):
         if after.step != before.step + 1:
@@ -140,7 +143,8 @@ def quorums_rise(history: History) -> Outcome:
     """
     # In local training, a round may be merged while the next quorum is already forming.
     types = ("step",) if history.trains_locally else ("draw", "step", "event")
-    check, count = Check("quorums only rise"), 0
+    check = Check("quorums only rise")
+    count = 0
     last: dict[tuple[str, int], Line] = {}
     for life in history.lives:
         logged = [line for line in life.lines if line.epoch > 0 and line.type in types]
@@ -153,7 +157,8 @@ def quorums_rise(history: History) -> Outcome:
                 check.complain(line, f"{life.name} went back to quorum {line.epoch} after quorum {before}")
             latest[line.type == "event"] = line.epoch
         if life.commits:
-            first, former = life.commits[0], last.get((life.replica, life.rank))
+            first = life.commits[0]
+            former = last.get((life.replica, life.rank))
             if former is not None and first.epoch <= former.epoch:
                 text = (
                     f"commits in quorum {first.epoch} after a restart, but the previous process "
@@ -218,7 +223,8 @@ def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Ve
     """
     found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
     for life in history.lives:
-        before, checkpoint = None, life.checkpoint
+        before = None
+        checkpoint = life.checkpoint
         for line in life.commits:
             if before is None and checkpoint is not None:
                 found[line.epoch][0].append(checkpoint)
@@ -244,7 +250,8 @@ def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -
 
 def enough_members(history: History, min_replicas: int) -> Outcome:
     """Check that no step is committed by fewer than `min_replicas` replica groups."""
-    check, commits = Check(f"at least {min_replicas} members"), history.commits_of_all
+    check = Check(f"at least {min_replicas} members")
+    commits = history.commits_of_all
     for line in commits:
         if len(line.members) < min_replicas:
             check.complain(line, f"step {line.step} is committed by {len(line.members)} members")

@@ -24,7 +24,8 @@ def samples_once(history: History) -> Outcome:
         for line in (line for line in life.lines if line.type == "draw"):
             drawn[line.replica, line.step].append((life.lines[0].ranks or most, line))
     length = max((line.training for life in history.lives for line in life.lines), default=0)
-    ledger, lineage = _Ledger(length), history.lineage()
+    ledger = _Ledger(length)
+    lineage = history.lineage()
     nothing = "no samples are logged (train with --log-samples)"
     if not drawn:
         return ledger.outcome(0, "", nothing)
@@ -83,8 +84,10 @@ def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) 
         return
     if lineage[0].step != 1 or not last.data.length:
         return  # The run resumed from a checkpoint, so the earlier steps are not in this log.
-    used, due = ledger.used, Counter(_trained_on(last.data))
-    never, again = due - used, used - due
+    used = ledger.used
+    due = Counter(_trained_on(last.data))
+    never = due - used
+    again = used - due
     if never or again:
         ledger.complain(
             last,

@@ -149,7 +149,8 @@ def pauses(history: History) -> list[Pause]:
     for life in history.lives:
         marks = life.commits if life.end is None else [*life.commits, life.end]
         for before, after in itertools.pairwise(marks):
-            since, until = before.monotonic, after.monotonic
+            since = before.monotonic
+            until = after.monotonic
             stopped = sum(max(0.0, min(until, b) - max(since, a)) for who, a, b in stops if who is life)
             seconds = max(0.0, until - since - stopped)
             found.append(Pause(seconds=seconds, replica=life.replica, since=since, until=until, line=after))
@@ -161,7 +162,8 @@ def _stops(history: History) -> list[tuple[Life, float, float]]:
 
     The end time is infinite if no SIGCONT followed.
     """
-    found, since = [], dict[Life, float]()
+    found = []
+    since = dict[Life, float]()
     for fault in history.faults:
         for life in _victims(history, fault):
             if fault.kind == "SIGSTOP":
@@ -173,7 +175,8 @@ def _stops(history: History) -> list[tuple[Life, float, float]]:
 
 def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
     """Check that no process waits longer than `max_pause_s` for its next commit."""
-    check, found = Check("waits are bounded"), pauses(history)
+    check = Check("waits are bounded")
+    found = pauses(history)
     for pause in found:
         if max_pause_s is not None and pause.seconds > max_pause_s:
             check.complain(pause.line, f"{pause.replica} waited {pause.seconds:.1f} s for its next commit")
@@ -193,7 +196,8 @@ def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]
     A pause is attributed to the first fault that occurred during it. If no fault occurred during a pause, the
     pause is attributed to the most recent fault before it.
     """
-    longest, times = [0.0] * len(strikes), [at for at, _ in strikes]
+    longest = [0.0] * len(strikes)
+    times = [at for at, _ in strikes]
     for pause in pauses:
         cause = bisect_left(times, pause.since)
         if cause == len(times) or times[cause] > pause.until:

@@ -70,7 +70,8 @@ def judge(base: PortRun, run: PortRun, repeated: PortRun | None = None) -> list[
 
     `repeated` is a second undisturbed run. Without it, the script counts as deterministic.
     """
-    kind, repeated = run.plan.kind, repeated or base
+    kind = run.plan.kind
+    repeated = repeated or base
     checks = {
         RunKind.UNDISTURBED: check_alone(base),
         RunKind.REPEATED: check_repeat(base, run),

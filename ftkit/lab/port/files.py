@@ -16,13 +16,17 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-_JOURNAL, _BEFORE, _SNAPSHOT = "files", "files-before", "files-at-fault"
+_JOURNAL = "files"
+_BEFORE = "files-before"
+_SNAPSHOT = "files-at-fault"
 _KEPT = re.compile(
     r"^/(proc|sys|dev(?!/shm))/|^/dev/shm/[^/]*$"
     r"|/(\.[^/]*/|__pycache__|torchinductor_|pymp-|ftkit-(private|launch|prepare|check-port)-)"
 )
 """Caches and the files through which running processes communicate."""
-_NEW_FOLDER, _NEW, _OLD = "F", "N", "O"
+_NEW_FOLDER = "F"
+_NEW = "N"
+_OLD = "O"
 
 
 def audit(folder: Path, event: str, args: tuple[Any, ...]) -> dict[str, bool]:

@@ -51,7 +51,8 @@ class Generators:
 
     def report(self) -> tuple[dict[str, int], set[str]]:
         """Return `Update.streams`, and the generators that have changed since the last call."""
-        drawn, self._drawn = self._drawn, set()
+        drawn = self._drawn
+        self._drawn = set()
         return dict(self._streams), drawn
 
 

@@ -30,7 +30,9 @@ def watch_loops(recorder: UpdateRecorder) -> None:
 
     def batches(original: Callable[..., Iterator[Any]], loader: PreparedLoader) -> Iterator[Any]:
         update = recorder.update
-        draws, layers, backwards = update.num_draws, update.num_layers, update.num_backwards
+        draws = update.num_draws
+        layers = update.num_layers
+        backwards = update.num_backwards
         is_complete = False
         try:
             yield from original(loader)

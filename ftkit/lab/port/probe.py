@@ -188,7 +188,8 @@ class Probe(UpdateRecorder, Feature):
 
     def on_begin(self) -> None:
         """Summarize the state."""
-        plan, step = self.plan, loader_interface(self._manager).current_step()
+        plan = self.plan
+        step = loader_interface(self._manager).current_step()
         self.update.has_own_buffers = plan.groups > 1 and has_own_buffers(self._manager)
         if (
             self.update.has_own_buffers
@@ -215,7 +216,8 @@ class Probe(UpdateRecorder, Feature):
 
     def on_vote(self) -> None:
         """Kill the victim at the end of its step, so that the survivors see that step fail."""
-        plan, step = self.plan, self._summary.step
+        plan = self.plan
+        step = self._summary.step
         if not self._is_victim or step < plan.fault_step:
             return
         has_stayed = self._num_updates >= _STAY or step >= max(plan.updates_before)

@@ -146,7 +146,8 @@ class UpdateRecorder:
         for name in ("seed", setter):
             surround(module, name, record)
         # A loader may pickle this function as its `worker_init_fn`.
-        module.seed.__module__, module.seed.__qualname__ = module.__name__, "seed"
+        module.seed.__module__ = module.__name__
+        module.seed.__qualname__ = "seed"
 
     def begin(self, index: int) -> None:
         """Begin the record of the update `index`, or begin it again after a fault."""

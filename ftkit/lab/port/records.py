@@ -17,7 +17,9 @@ PLAN = "plan.json"
 CHECKPOINTS = "checkpoints"
 STOP = "stop"
 """The file that tells all processes of a run to exit."""
-LEFT, AGAIN, COMPLETE = "left", "again", "complete"
+LEFT = "left"
+AGAIN = "again"
+COMPLETE = "complete"
 """The files that report that a replica has left for good, that the script has begun a second training, and
 that `manager.epochs` or `manager.steps` has run to its end."""
 
@@ -27,7 +29,9 @@ IN_SETUP = "before it has joined the job, "
 TRAINERS = ("lightning", "transformers")
 """The adapters whose frameworks own the loop."""
 
-BATCH, GRADIENTS, WEIGHTS = "the batch", "the gradient", "the optimizer's result"
+BATCH = "the batch"
+GRADIENTS = "the gradient"
+WEIGHTS = "the optimizer's result"
 UNREGISTERED = "a copy of the weights that is not in the state"
 SAVES = "the number of saves"
 

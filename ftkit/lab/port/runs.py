@@ -119,7 +119,8 @@ class PortCheck:
 
     def _with_survivors(self, base: PortRun, plan: RunPlan) -> Iterator[Result]:
         """Yield the results of the runs that follow the kill of `plan` in a job of several groups."""
-        step, counts = plan.fault_step, plan.updates_before
+        step = plan.fault_step
+        counts = plan.updates_before
         # That checkpoint precedes the kill, so no further processes have to start only to be killed.
         if checkpoint := checkpoint_of(self.folder_of(plan), step):
             yield from self._judged(
@@ -151,7 +152,8 @@ class PortCheck:
 
     def _run_reference(self, base: PortRun) -> PortRun:
         updates = [*base.updates.values()]
-        needed, count = self.groups * base.plan.ranks, len(visible_gpus(child_environment()))
+        needed = self.groups * base.plan.ranks
+        count = len(visible_gpus(child_environment()))
         if updates[0].is_on_gpu and 0 < count < needed:
             raise ConfigError(
                 f"--reference needs {needed} GPUs, one for each of its processes, but only {count} can be "
@@ -215,7 +217,8 @@ class PortCheck:
                 *("--master-addr", "127.0.0.1", "--master-port", free_port()),
                 *("--no-python", "--", sys.executable, "-m", "ftkit.lab.port.probe", folder, *self.reference),
             ]
-        groups, devices = 1 if plan.kind is RunKind.STAND_IN else self.groups, self.devices
+        groups = 1 if plan.kind is RunKind.STAND_IN else self.groups
+        devices = self.devices
         # A Trainer that sees several GPUs would spread its replica over them, with a larger batch.
         if not devices and len(gpus := visible_gpus(env)) >= plan.ranks:
             devices = plan.ranks

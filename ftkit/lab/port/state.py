@@ -23,7 +23,8 @@ _OF_FTKIT = re.compile(r"ftkit|epoch\.|data\d*\.|.*\bparam_groups\.")
 """The values that are not compared: ftkit's bookkeeping, and the rates that a script sets within a step."""
 _EPOCH = re.compile(r"(ftkit\.loops|data\d*)\.epoch")
 _AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*|copy_")
-_CHUNK, _DIRECTIONS = 1 << 18, 4
+_CHUNK = 1 << 18
+_DIRECTIONS = 4
 
 
 def describe(tensors: Iterable[torch.Tensor]) -> Fingerprint:
@@ -32,7 +33,8 @@ def describe(tensors: Iterable[torch.Tensor]) -> Fingerprint:
     The sketch holds the projections on a few fixed random directions. The distance between two sketches
     estimates the distance between the tensors, so it tells rounding errors from other differences.
     """
-    total, rows = 0, []
+    total = 0
+    rows = []
     for tensor in plain_tensors(tensors):
         with without_modes():
             total += checksums([tensor])[0]
@@ -93,11 +95,13 @@ class Averages:
 
         A `TorchFunctionMode` would see them too, but it sends a script into its branches for subclasses.
         """
-        is_wrapped, self._shapes = self._shapes is not None, {one.shape for one in weights if one.ndim > 1}
+        is_wrapped = self._shapes is not None
+        self._shapes = {one.shape for one in weights if one.ndim > 1}
         self._written.clear()
-        for owner in () if is_wrapped else (torch, torch.Tensor):
-            for name in filter(_AVERAGING.fullmatch, dir(owner)):
-                surround_builtin(owner, name, self._note)
+        if not is_wrapped:
+            for owner in (torch, torch.Tensor):
+                for name in filter(_AVERAGING.fullmatch, dir(owner)):
+                    surround_builtin(owner, name, self._note)
 
     def _note(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)

@@ -25,7 +25,9 @@ from ftkit.lab.port.state import describe
 
 LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[3]))}/(ftkit|transport)/")
 """The paths of the code that is not the user's."""
-_DEPTH, _MOST_ITEMS, _MOST_ELEMENTS = 2, 500, 4096
+_DEPTH = 2
+_MOST_ITEMS = 500
+_MOST_ELEMENTS = 4096
 """What lies beyond these limits is still found by its effects, but gets no advice."""
 
 
@@ -85,7 +87,8 @@ def _values(
     for key, value in [*itertools.islice(scope.items(), _MOST_ITEMS)]:
         if key in _private_names(owner):
             continue
-        name, kind = f"{path}{key}", type(value)
+        name = f"{path}{key}"
+        kind = type(value)
         if issubclass(kind, int | np.integer | float | np.floating):
             yield name, str(float(value) if issubclass(kind, float | np.floating) else int(value))
         elif value is None:

@@ -29,7 +29,8 @@ class Lateness:
 
     def check(self, votes: BallotBox) -> None:
         """Mark this rank as overdue if it is, or warn if a peer is late. The watchdog calls this often."""
-        now, progress = time.monotonic(), self._progress
+        now = time.monotonic()
+        progress = self._progress
         was_suspended = now - self._checked_at > self._timeout_s / 2
         self._checked_at = now
         if was_suspended or self._waits.read().num_operations or not votes.is_missed(ALL):

@@ -28,7 +28,8 @@ class ProgressReporter:
 
     def mark(self, phase: StepPhase) -> None:
         """Record that the step has entered `phase`."""
-        self._now.phase, self._now.is_between_steps = phase, False
+        self._now.phase = phase
+        self._now.is_between_steps = False
         self._go_on()
 
     def return_to_script(self) -> None:
@@ -46,7 +47,8 @@ class ProgressReporter:
         `blocked` means that one of them has waited for a long time. The keeper then knows that this rank is
         waiting, not hanging.
         """
-        self._now.pending, self._now.blocked = num, blocked
+        self._now.pending = num
+        self._now.blocked = blocked
         self._write()
 
     def between_steps(self, is_between_steps: bool) -> None:
@@ -72,7 +74,8 @@ class ProgressReporter:
 
     def enter_section(self, name: bytes, limit_s: float) -> None:
         """Record that the script has entered a `Manager.section`, or has returned to an outer section."""
-        self._now.section, self._now.section_s = name, limit_s
+        self._now.section = name
+        self._now.section_s = limit_s
         self._go_on()
 
     def inner_step(self) -> None:
@@ -101,7 +104,8 @@ class ProgressReporter:
         """Record that a step was committed."""
         self._now.version = version
         self._now.committed += 1
-        self._now.phase, self._now.is_between_steps = StepPhase.COMPUTE, True
+        self._now.phase = StepPhase.COMPUTE
+        self._now.is_between_steps = True
         self._go_on()
 
     def transfer(self, done: int, total: int) -> None:
@@ -109,7 +113,8 @@ class ProgressReporter:
 
         Pass two zeros when the transfer ends.
         """
-        self._now.transfer_done, self._now.transfer_total = done, total
+        self._now.transfer_done = done
+        self._now.transfer_total = total
         self._write()
 
     def healed(self, num_bytes: int, version: Version) -> None:
@@ -127,7 +132,9 @@ class ProgressReporter:
         self._writer = None
 
     def _go_on(self) -> None:
-        self._now.pending, self._now.blocked, self._now.since = 0, False, time.monotonic()
+        self._now.pending = 0
+        self._now.blocked = False
+        self._now.since = time.monotonic()
         self._write()
 
     def _write(self) -> None:

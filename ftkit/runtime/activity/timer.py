@@ -71,14 +71,17 @@ class StepTimer:
         LocalSGD and DiLoCo set `by_rounds`. Their collectives run on a background thread, so `begin_wait`
         then does nothing.
         """
-        self.thread, self._ignores_waits = threading.get_ident(), by_rounds
+        self.thread = threading.get_ident()
+        self._ignores_waits = by_rounds
         self.take()
 
     def switch(self, use: int) -> int:
         """Count the time from now on under the category `use`. Return the previous category."""
-        now, before = monotonic(), self._use
+        now = monotonic()
+        before = self._use
         self._spent[before] += now - self.since
-        self._use, self.since = use, now
+        self._use = use
+        self.since = now
         return before
 
     def begin_wait(self) -> int | None:
@@ -95,7 +98,8 @@ class StepTimer:
             return None
         now = monotonic()
         self._spent[before] += now - self.since
-        self._use, self.since = _WAIT, now
+        self._use = _WAIT
+        self.since = now
         return before
 
     def end_wait(self, before: int | None) -> None:
@@ -103,7 +107,8 @@ class StepTimer:
         if before is not None and self._use == _WAIT:
             now = monotonic()
             self._spent[_WAIT] += now - self.since
-            self._use, self.since = before, now
+            self._use = before
+            self.since = now
 
     @contextmanager
     def spend(self, use: Use) -> Iterator[None]:
@@ -111,7 +116,8 @@ class StepTimer:
         if threading.get_ident() != self.thread:
             yield
             return
-        gap_from, compute_s = self._gap_from, self._compute_s()
+        gap_from = self._gap_from
+        compute_s = self._compute_s()
         before = self.switch(use)
         try:
             yield
@@ -143,7 +149,8 @@ class StepTimer:
 
         Unlike `take`, this method does not reset the counters.
         """
-        data_s, compute_s = self._spent[_DATA], self._compute_s()
+        data_s = self._spent[_DATA]
+        compute_s = self._compute_s()
         return (data_s, compute_s) if data_s else (self._gaps_s, compute_s - self._gaps_s)
 
     def take(self) -> list[float]:
@@ -151,15 +158,18 @@ class StepTimer:
 
         If the current category is `Use.WAIT`, the timer also switches back to `Use.COMPUTE`.
         """
-        now, spent = monotonic(), self._spent
+        now = monotonic()
+        spent = self._spent
         spent[self._use] += now - self.since
-        self._spent, self.since = _NOTHING.copy(), now
+        self._spent = _NOTHING.copy()
+        self.since = now
         if self._use == _WAIT:
             self._use = _COMPUTE
         if not spent[_DATA]:
             spent[_DATA] = self._gaps_s
             spent[_COMPUTE] -= self._gaps_s
-        self._gaps_s, self._gap_from = 0.0, None
+        self._gaps_s = 0.0
+        self._gap_from = None
         return spent
 
     def discard(self) -> None:

@@ -39,7 +39,8 @@ PROOF_S = 0.5
 
 A replica needs such a check before it completes or deletes a checkpoint.
 """
-_FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
+_FIRST_PAUSE_S = 0.005
+_LAST_PAUSE_S = 1.0
 
 
 class WriteResult(enum.Enum):
@@ -121,7 +122,8 @@ class SaveAttempt:
 
     def write(self) -> bool:
         """Write this rank's part of the checkpoint to storage, and return whether that succeeded."""
-        began, is_final = time.monotonic(), self.assignment.info["reason"] == Reason.FINAL.value
+        began = time.monotonic()
+        is_final = self.assignment.info["reason"] == Reason.FINAL.value
         with self._catching():
             self._store.write(self.assignment.name, self.share, verify_all=is_final)
         self.write_s = time.monotonic() - began
@@ -151,7 +153,9 @@ class SaveAttempt:
             self.error = error
 
     def _wait(self, until: float) -> WriteResult:
-        name, writers, pause = self.assignment.name, self.assignment.writers, _FIRST_PAUSE_S
+        name = self.assignment.name
+        writers = self.assignment.writers
+        pause = _FIRST_PAUSE_S
         while True:
             # The order matters: a writer that left after its write must not look like a missing share.
             is_stopped = self._stopped.is_set()
@@ -170,10 +174,13 @@ class SaveAttempt:
             pause = min(1.2 * pause, _LAST_PAUSE_S)
 
     def _commit(self, receipts: list[Receipt]) -> bool:
-        name, version, info = self.assignment.name, self.assignment.version, self.assignment.info
+        name = self.assignment.name
+        version = self.assignment.version
+        info = self.assignment.info
         if not self._is_allowed():
             return False
-        lineage, settings = self._directory.lineage(), self._directory.settings
+        lineage = self._directory.lineage()
+        settings = self._directory.settings
         self.committed = self._store.commit(
             name, receipts, info=info, number=version.epoch, lineage=lineage, allowed=self._is_allowed
         )
@@ -201,7 +208,8 @@ class SaveAttempt:
         """
         while time.monotonic() >= self._proven_until:
             self._directory.claim.check()  # Storage may be slow, so its answer does not count as time.
-            began, quorum = time.monotonic(), self.assignment.quorum
+            began = time.monotonic()
+            quorum = self.assignment.quorum
             is_last = self.assignment.is_last or len(quorum.members) == 1
             if not self._directory.membership.is_proven(quorum, is_last=is_last):
                 return False

@@ -179,7 +179,8 @@ class Checkpointer(Feature):
 
     def _publish(self, owner: Owner) -> None:
         """Publish a renewal of the lock, for the joiners' `JoinerCheck`."""
-        where, training = self._store.location, self._training
+        where = self._store.location
+        training = self._training
         self._quorums.tell_keeper(
             Renewal(token=owner.token, time=owner.time, host=owner.host, directory=where, training=training)
         )
@@ -304,7 +305,8 @@ class Checkpointer(Feature):
         return False
 
     def _look(self) -> None:
-        plan, quorums = self._rank.plan, self._quorums
+        plan = self._rank.plan
+        quorums = self._quorums
         assert plan is not None, "the rendezvous has made a plan"
         if self._rank.quorum is not None and self._rank.quorum.finished_at is not None:
             return
@@ -325,7 +327,8 @@ class Checkpointer(Feature):
         self._keep_claim()
         resumed = self.resumed
         if self._reloads:
-            self._discards, self._discarded_at = False, 0
+            self._discards = False
+            self._discarded_at = 0
         elif resumed is not None and resumed is not before:
             self._discards = self._resumer.may_overshoot
             if resumed.info.get(PROVISIONAL) and resumed.info.get("reason") == Reason.EXIT.value:
@@ -346,7 +349,8 @@ class Checkpointer(Feature):
         if self._rank.loop.place or self._rank.phase is not Phase.READY:
             return
         if self._discarded_at:
-            self._discards, self._discarded_at = False, 0
+            self._discards = False
+            self._discarded_at = 0
         if self.schedule.due:
             self._block(self._saver.start)
         elif self._settings.checkpoint_every or self._settings.checkpoint_interval:
@@ -411,7 +415,9 @@ class Checkpointer(Feature):
         All ranks of the group must call this method together, while the state does not change. The last save
         before an exit waits for a store that does not work.
         """
-        rank, saver, connections = self._rank, self._saver, self._quorums.connections
+        rank = self._rank
+        saver = self._saver
+        connections = self._quorums.connections
         self._has_failed = False
         with self._stalling():
             try:
@@ -458,7 +464,8 @@ class Checkpointer(Feature):
         """Return for how many more seconds a failed checkpoint is tried again."""
         if reason not in (Reason.FINAL, Reason.EXIT):
             return 0.0
-        settings, now = self._settings, time.monotonic()
+        settings = self._settings
+        now = time.monotonic()
         since = self._waits.setdefault(self._rank.version, now)
         if reason is Reason.EXIT or self._quorums.departure.was_asked:  # Someone is waiting for this exit.
             return since + settings.timeout - now
@@ -483,7 +490,8 @@ class Checkpointer(Feature):
         No checkpoint is needed if other replicas continue to train, because they have the same state. `ended`
         is True if training is complete.
         """
-        rank, quorum = self._rank, self._quorums.quorum
+        rank = self._rank
+        quorum = self._quorums.quorum
         if quorum is None or (self.script_has_failed and not ended):
             return
         self._quorums.progress.mark(StepPhase.LEAVING)

@@ -60,7 +60,8 @@ class Claim:
         on_outage: Callable[[str], None],
     ) -> None:
         """`on_outage` gets the reason whenever a renewal fails, and "" when the store works again."""
-        self._on_renewal, self._on_outage = on_renewal, on_outage
+        self._on_renewal = on_renewal
+        self._on_outage = on_outage
         self._store = store
         self._job = job
         self._outage = ""
@@ -83,7 +84,9 @@ class Claim:
         return None
 
     def _write(self, at: float) -> None:
-        host, pids, pid = socket.gethostname(), pid_space(), os.getpid()
+        host = socket.gethostname()
+        pids = pid_space()
+        pid = os.getpid()
         owner = Owner(job=self._job, token=self.token, time=at, host=host, pids=pids, pid=pid)
         self._store.write_owner(msgspec.structs.asdict(owner))
         if at:
@@ -152,7 +155,8 @@ class Claim:
         The thread calls `is_member` before each write, and skips the write if the result is False. Pass None
         to stop the writes.
         """
-        was_idle, self._renews = self._renews is None, is_member
+        was_idle = self._renews is None
+        self._renews = is_member
         if is_member is not None and self._thread is None:
             self._thread = threading.Thread(target=self._run, name="ftkit-checkpoint-claim", daemon=True)
             self._thread.start()
@@ -186,7 +190,8 @@ class Claim:
         return ""
 
     def _note(self, outage: str) -> None:
-        before, self._outage = self._outage, outage
+        before = self._outage
+        self._outage = outage
         if (outage or before) and not self._closed:
             self._on_outage(outage)
             if not before:

@@ -258,7 +258,8 @@ class Contents:
 
     def difference(self, checkpoint: Checkpoint) -> str | None:
         """Return how this rank's model differs from that of rank 0 in a checkpoint, or None."""
-        own, saved = self.layout or (), tuple(checkpoint.info.get("layout", ()))
+        own = self.layout or ()
+        saved = tuple(checkpoint.info.get("layout", ()))
         own, saved = comparable(own, saved), comparable(saved, own)
         if (self.local is not None or is_local(checkpoint)) and _shapes(own) == _shapes(saved):
             return None  # Each fragment counts as a model. `Switch` compares the names in the whole model.

@@ -61,12 +61,16 @@ class Edits:
         Raises:
             JobMismatch: the checkpoint belongs to another model.
         """
-        self._kept, self._overridden, self.adds_tensors = [], [], False
+        self._kept = []
+        self._overridden = []
+        self.adds_tensors = False
         if not self._has_reported:  # A later `live` is a loaded state.
             self._is_trained |= _epoch_of(live) > 0 or any(map(_has_advanced, walk(live)))
             self._is_ahead = _epoch_of(live) > _epoch_of(saved)
-        state, found = self._match_names(saved, live), None
-        theirs, own = state.pop(STRUCTURE, None), live.get(STRUCTURE)
+        state = self._match_names(saved, live)
+        found = None
+        theirs = state.pop(STRUCTURE, None)
+        own = live.get(STRUCTURE)
         if theirs is not None and own is not None:
             found = StructureEdits(theirs, own, self._start)
             self._kept += ["torch.compile"] * found.compiles_differently + _listed(found.kept)
@@ -90,7 +94,8 @@ class Edits:
             removed.update({name: theirs[name] for name in theirs if name not in own and name != STRUCTURE})
             return {name: theirs.get(name, part) for name, part in own.items() if name != STRUCTURE}
 
-        state, objects = match(saved, live), self._registry.objects_part
+        state = match(saved, live)
+        objects = self._registry.objects_part
         if isinstance(state.get(objects), Mapping):
             state[objects] = match(state[objects], live[objects])
         if _addresses(removed) and _addresses(added) & _addresses(self._registry.optimized()):
@@ -126,8 +131,11 @@ class Edits:
 
     def _compare_options(self, saved: Any, before: Any, after: Any) -> None:
         """Note each hyperparameter that the user has changed and that loading has changed back."""
-        wanted, loaded, start = _flat(before), _flat(after), _flat(self._options)
-        earlier, theirs = _flat(saved.get("start_options", [])), _flat(saved.get("options", []))
+        wanted = _flat(before)
+        loaded = _flat(after)
+        start = _flat(self._options)
+        earlier = _flat(saved.get("start_options", []))
+        theirs = _flat(saved.get("options", []))
         for place, current in wanted.items():
             optimizer, group, key = place
             base = optimizer, group, "initial_lr"  # A scheduler adds it, and then changes `lr`.
@@ -254,7 +262,8 @@ def _fit_optimizer(saved: Any, live: Any, names: Sequence[Sequence[Sequence[Sequ
     `names` is `StructureEdits.groups`. The state dict is matched with an optimizer by the sizes of its
     groups. If that is ambiguous, torch matches the parameters by position or refuses them.
     """
-    theirs, own = saved["param_groups"], live["param_groups"]
+    theirs = saved["param_groups"]
+    own = live["param_groups"]
     if len(theirs) != len(own):
         return saved
     groups = [{**mine, **one} for one, mine in zip(theirs, own, strict=True)]  # A scheduler may be new.

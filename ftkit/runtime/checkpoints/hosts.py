@@ -87,7 +87,9 @@ class Hosts:
         """Copy a part to this host, unless it is here."""
         self._parts.make_folder(version)
         if not (path := self._parts.path(version, part)).exists():
-            name, limit_s = str(version.step), self._settings.heal_timeout / 2  # The other ranks wait longer.
+            # The other ranks wait longer.
+            name = str(version.step)
+            limit_s = self._settings.heal_timeout / 2
             download([address], path, token=self._token(), version=name, deadline_s=limit_s, hides_token=True)
 
     def find(self, stored: Checkpoint | None, least_step: int) -> tuple[CheckpointStore, Checkpoint] | None:
@@ -96,7 +98,8 @@ class Hosts:
         `stored` is the checkpoint that the job would otherwise load. Snapshots before `least_step` are
         ignored. The part's manifest lists it for every rank, so that it loads like a stored checkpoint.
         """
-        names, listed = self.names, []
+        names = self.names
+        listed = []
         with suppress(OSError):
             listed = [one for one in self._parts.listing() if one[0].step >= least_step]
         is_first = names.index(names[self._rank]) == self._rank
@@ -138,7 +141,8 @@ class Hosts:
 
     def _obtain(self, version: Version, held: Sequence[int], parts: Mapping[int, int]) -> str:
         """Give each rank a verified copy of its part (S1). Return a rank's problem, or an empty string."""
-        own, problem = parts[self._rank], ""
+        own = parts[self._rank]
+        problem = ""
         if self._is_first_reader(parts):
             problem = self._verify(version, own) if own in held else "no other host could send the part"
         problems = self.gather(problem, str)

@@ -36,7 +36,8 @@ class JoinerCheck:
     """Compares a joining replica's directory with the published renewals of the job's lock."""
 
     def __init__(self, directory: Directory, quorums: Quorums) -> None:
-        self._directory, self._quorums = directory, quorums
+        self._directory = directory
+        self._quorums = quorums
         self._closed = Event()
         self._watcher: Thread | None = None
 
@@ -54,7 +55,8 @@ class JoinerCheck:
             ConfigError: a rank of this group does not see the job's directory.
             StorageError: the directory has another name than the job's, and cannot be read.
         """
-        job, store = self._last_renewal(), self._directory.store
+        job = self._last_renewal()
+        store = self._directory.store
         if not (is_located := store.is_located):
             logger.warning(_SILENT, store.url)
         verdict = self._compare(job, interrupted) if is_located else _ADMITTED
@@ -112,7 +114,8 @@ class JoinerCheck:
             if renewed_at > began + probe.VISIBLE_S:
                 return _DIFFERENT if owners else _UNREADABLE
             time.sleep(RENEW_S / 8)
-            before, job = job, self._last_renewal()
+            before = job
+            job = self._last_renewal()
             if job != before:
                 renewed_at = time.monotonic()
             elif time.monotonic() > renewed_at + SILENT_S:

@@ -21,7 +21,9 @@ class LoopWatch:
     """Records when the script reads the step number, begins a step and completes a step."""
 
     def __init__(self, script: Script, passes: Passes, rewind: Rewind) -> None:
-        self._script, self._passes, self._rewind = script, passes, rewind
+        self._script = script
+        self._passes = passes
+        self._rewind = rewind
         self._is_exiting = False
         self._has_read = self._reads_within_steps = self._has_begun = False
         self._commits = 0

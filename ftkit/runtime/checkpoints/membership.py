@@ -59,7 +59,8 @@ class Attendance:
         `entries` lists the replicas to check, which are members of `quorum`. The result omits those that are
         known to have died or to have been excluded.
         """
-        mailbox, answer = self._quorums.mailbox, self._ask(quorum, entries)
+        mailbox = self._quorums.mailbox
+        answer = self._ask(quorum, entries)
         if mailbox.gone or mailbox.fatal:
             return []
         return [entry for entry in entries if answer is None or entry.replica_id in answer.names]
@@ -76,7 +77,8 @@ class Attendance:
         The result is None if etcd knows of none, if the job has finished since, or if no answer arrives
         within `timeout`.
         """
-        mailbox, until = self._quorums.mailbox, time.monotonic() + self._quorums.settings.timeout
+        mailbox = self._quorums.mailbox
+        until = time.monotonic() + self._quorums.settings.timeout
         while (answer := self._ask(quorum, [])) is None:
             if mailbox.gone or mailbox.fatal or time.monotonic() > until:
                 return None

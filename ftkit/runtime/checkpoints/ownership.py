@@ -28,7 +28,8 @@ from ftkit.telemetry.event_log import ETCD_BYTES, read
 
 logger = ResultLogger(__name__)
 
-EXPERIMENT, _WRITER = "experiment", "experiment_of"
+EXPERIMENT = "experiment"
+_WRITER = "experiment_of"
 """The keys under which a manifest's `info` holds the identity of its writer, and that replica's name."""
 _APART = "give it its own job name (FTKIT_JOB) and checkpoint_dir"
 _DOUBT = AboutResult(
@@ -89,7 +90,8 @@ class Ownership(Feature):
 
     def _is_left_to(self, writer: str) -> bool:
         """Return whether the checkpoint's writer is a peer with other arguments, which compares its own."""
-        own, theirs = self._records.get(self._settings.replica_id), self._records.get(writer)
+        own = self._records.get(self._settings.replica_id)
+        theirs = self._records.get(writer)
         return own is not None and theirs is not None and theirs.command not in ("", own.command)
 
     def _lacks_its_end(self, checkpoint: Checkpoint) -> bool:

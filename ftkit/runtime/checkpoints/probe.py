@@ -29,7 +29,8 @@ def probe(store: CheckpointStore, everyone: Callable[[int], int], *, leads: bool
     """
     number = secrets.randbits(62)
     with store.probe(number):
-        wanted, until = everyone(number if leads else 0), time.monotonic() + VISIBLE_S
+        wanted = everyone(number if leads else 0)
+        until = time.monotonic() + VISIBLE_S
         while not (is_seen := store.has_probe(wanted)) and time.monotonic() < until:
             time.sleep(VISIBLE_S / 50)
         if everyone(not is_seen):

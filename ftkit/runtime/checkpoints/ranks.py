@@ -30,7 +30,8 @@ def hashes_of(state: object, equal: Iterable[torch.Tensor] | None) -> dict[str, 
     The values of the tensors in `equal` are not read. None stands for all tensors.
     """
     tree, leaves = flatten(state)
-    entries, known = entries_of(leaves), storages(equal or ())
+    entries = entries_of(leaves)
+    known = storages(equal or ())
     sums = {
         leaf.path: _weighted_sum(leaf.tensor)
         for leaf in leaves

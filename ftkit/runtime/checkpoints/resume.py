@@ -150,7 +150,9 @@ class Resumer:
             CheckpointError: the directory cannot be read, or its checkpoints cannot be used.
             GroupError: the replicas must form a new quorum. This is normal if the directory has a checkpoint.
         """
-        claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
+        claim = self._directory.claim
+        rank = self._quorums.rank
+        limit_s = self._settings.heal_timeout
         self._source = self._source or open_source(self._store, self._resume_from)
         is_start = has_no_state(version, claim.token)
         claim.token = self._everyone(claim.propose(), limit_s)
@@ -216,8 +218,10 @@ class Resumer:
         has loaded, if a peer has a snapshot of the same step (C6). All questions share one number, because
         ftkit 0.4 exchanges only that one, and only tests it for zero. It exceeds 1 if a replica has loaded.
         """
-        rank, connections = self._quorums.rank, self._quorums.connections
-        number, holds_state = int(is_used), not self._agree(not has_loaded or rank.version == BROKEN)
+        rank = self._quorums.rank
+        connections = self._quorums.connections
+        number = int(is_used)
+        holds_state = not self._agree(not has_loaded or rank.version == BROKEN)
         if holds_state:
             number += sum(set(connections.gather(self._contents.memory_format())))
         highest = self._everyone(number, self._settings.heal_timeout)
@@ -286,7 +290,9 @@ class Resumer:
 
     @rare_collections()
     def _load_newest(self, store: CheckpointStore, snapshot: Checkpoint | None = None) -> Checkpoint | None:
-        began, rank, until = time.monotonic(), self._quorums.rank, math.inf
+        began = time.monotonic()
+        rank = self._quorums.rank
+        until = math.inf
         if store is self._source:  # Another job may be writing there, and all ranks must read the same step.
             newest_us = max((math.ceil(one.time * 1e6) for one in store.checkpoints()), default=0)
             until = (1 - self._quorums.connections.agree([-newest_us])[0]) / 1e6
@@ -326,7 +332,8 @@ class Resumer:
         text += ", not from resume_from" if self._source not in (None, store) else ""
         text += _ADVICE if self._contents.local is None and self._contents.loop.is_own() else ""
         logger.warning(text, switch.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
-        edits, is_first = self._contents.edits, rank.plan is None or rank.plan.replica_rank == 0
+        edits = self._contents.edits
+        is_first = rank.plan is None or rank.plan.replica_rank == 0
         may_differ = self._agree(edits is not None and edits.adds_tensors)
         if may_differ and self._settings.init_sync and not is_first:
             rank.begin_heal()  # As at the start of a job, the first replica's initial values count.
@@ -378,11 +385,9 @@ class Resumer:
 
     def _for_this_rank(self, store: CheckpointStore, checkpoint: Checkpoint) -> Checkpoint:
         """Return the checkpoint with this rank's state, if it has stored differences from the first rank."""
-        reader, rank, size = (
-            store.reader(checkpoint),
-            self._settings.group_rank,
-            self._settings.group_world_size,
-        )
+        reader = store.reader(checkpoint)
+        rank = self._settings.group_rank
+        size = self._settings.group_world_size
         others = reader.manifest.ranks[0].other_ranks()
         if rank_name(rank, size) in others:
             return replace(checkpoint, manifest=reader.of_rank(rank_name(rank, size)))
@@ -396,7 +401,8 @@ class Resumer:
 
     def _everyone(self, number: int, timeout_s: float) -> int:
         """Return the maximum of `number` over all ranks of all replicas in the quorum."""
-        connections, failure = self._quorums.connections, None
+        connections = self._quorums.connections
+        failure = None
         try:
             (number,) = connections.votes.highest([number], timeout_s=timeout_s)
         except GroupError as error:

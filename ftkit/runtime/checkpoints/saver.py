@@ -40,7 +40,8 @@ PATIENCE_S = 3.0
 The wait is short because a peer may not be saving at all, in which case its part never arrives.
 """
 _POLL_S = 0.1
-FIRST_PAUSE_S, LAST_PAUSE_S = 0.5, 10.0
+FIRST_PAUSE_S = 0.5
+LAST_PAUSE_S = 10.0
 """The shortest and the longest pause between two tries of the last checkpoint before an exit."""
 
 
@@ -101,10 +102,12 @@ class Saver:
         These replicas must have the newest state. They must also shard their tensors over their ranks in the
         same way, so that their parts fit together.
         """
-        quorum, rank = self._quorums.quorum, self._quorums.rank
+        quorum = self._quorums.quorum
+        rank = self._quorums.rank
         assert quorum is not None, "a quorum has been joined"
         assert rank.plan is not None, "the rendezvous has made a plan"
-        has_committed, sources = rank.version.epoch == quorum.id, set(rank.plan.sources)
+        has_committed = rank.version.epoch == quorum.id
+        sources = set(rank.plan.sources)
         entries = [entry for entry in quorum.members if has_committed or entry.replica_id in sources]
         entries = [entry for entry in entries if entry.replica_id not in self.diverged] or entries[:1]
         shardings = self._contents.shardings
@@ -122,7 +125,9 @@ class Saver:
         one that stops after it, although their versions are equal. They choose different names, so that one
         of them ends up writing the whole state.
         """
-        settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
+        settings = self._settings
+        quorum = self._quorums.quorum
+        version = self._quorums.rank.version
         assert quorum is not None, "a quorum has been joined"
         run = self._directory.claim.token
         if reason not in (Reason.PERIODIC, Reason.FINAL) and (place := self._contents.loop.place()):
@@ -181,7 +186,8 @@ class Saver:
         writers = self.holders() if self._schedule.is_shared else self.holders()[:1]
         self._schedule.begin(time.monotonic())
         self.stop()
-        self._attempt, self.has_failed = None, False
+        self._attempt = None
+        self.has_failed = False
         if not self._is_among(writers):
             return
         try:
@@ -238,7 +244,8 @@ class Saver:
         if attempt is self._attempt and outcome is not WriteResult.COMMITTED:
             self.has_failed = outcome is WriteResult.FAILED or attempt.commits
             if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
-                self._schedule.can_share, self._schedule.requested = False, True
+                self._schedule.can_share = False
+                self._schedule.requested = True
             elif attempt.error is None and not attempt.has_failed_elsewhere:
                 self._schedule.requested = True
 
@@ -269,7 +276,8 @@ class Saver:
 
         The time for this rank's share is spent either way, and a notice may not last for a second checkpoint.
         """
-        attempt, until = self._attempt, time.monotonic() + self._settings.timeout
+        attempt = self._attempt
+        until = time.monotonic() + self._settings.timeout
         while attempt is not None and self.is_busy and time.monotonic() < until:
             if attempt.write_s:
                 self.wait(max(PATIENCE_S, attempt.write_s))
@@ -308,7 +316,9 @@ class Saver:
         but its part does not arrive, the replicas stop dividing the work. They then take turns to write the
         whole state, until one of them succeeds.
         """
-        quorum, version, began = self._quorums.quorum, self._quorums.rank.version, time.monotonic()
+        quorum = self._quorums.quorum
+        version = self._quorums.rank.version
+        began = time.monotonic()
         assert quorum is not None, "a quorum has been joined"
         self._is_hopeless = False
         try:
@@ -326,7 +336,9 @@ class Saver:
     def _save(self, state: Collected, quorum: Quorum, reason: Reason, began: float) -> WriteResult:
         own = quorum.entry(self._settings.replica_id)
         assert own is not None, "this replica was a member"
-        holders, turn_s, outcome = self.holders(), PATIENCE_S, WriteResult.LOST
+        holders = self.holders()
+        turn_s = PATIENCE_S
+        outcome = WriteResult.LOST
         while outcome is WriteResult.LOST:
             writers = self._remaining(quorum, holders)
             if own not in writers or len(writers) == 1:
@@ -340,7 +352,8 @@ class Saver:
             turn_s = max(turn_s, 2 * attempt.write_s * len(writers))
         if outcome in (WriteResult.COMMITTED, WriteResult.FAILED):
             return outcome
-        queue, since = holders if own in holders else (*holders, own), time.monotonic()
+        queue = holders if own in holders else (*holders, own)
+        since = time.monotonic()
         while own in (remaining := self._remaining(quorum, queue)):
             found = self._is_stored(reason)
             is_next = time.monotonic() >= since + remaining.index(own) * turn_s
@@ -370,7 +383,8 @@ class Saver:
 
     def _is_stored(self, reason: Reason) -> bool:
         """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
-        version, lineage = self._quorums.rank.version, self._directory.lineage()
+        version = self._quorums.rank.version
+        lineage = self._directory.lineage()
         stored = self._directory.store.checkpoints(brief=True)
         # The resume has skipped an earlier run's non-finite checkpoint, whose version may still be higher.
         stored = [one for one in stored if not one.non_finite or Lineage.of(one).run == lineage.run]
@@ -404,7 +418,8 @@ class Saver:
     # -- reporting -------------------------------------------------------------------------------------
 
     def _conclude(self, attempt: SaveAttempt, outcome: WriteResult, began: float) -> None:
-        assignment, seconds = attempt.assignment, time.monotonic() - began
+        assignment = attempt.assignment
+        seconds = time.monotonic() - began
         if outcome is WriteResult.COMMITTED:
             self.saved = max(self.saved, assignment.version)
             self.saved_at = time.monotonic()
@@ -413,7 +428,8 @@ class Saver:
             self.report(attempt.committed or Checkpoint(assignment.name, None), publishes=attempt.commits)
             self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)
             text = "wrote the checkpoint %s to %s in %.2f s (%s)"
-            level, url = logging.INFO if attempt.commits else logging.DEBUG, self._directory.store.url
+            level = logging.INFO if attempt.commits else logging.DEBUG
+            url = self._directory.store.url
             logger.log(level, text, assignment.name, url, seconds, assignment.info["reason"])
             if attempt.committed is not None and attempt.committed.non_finite:
                 logger.error(
@@ -427,7 +443,8 @@ class Saver:
 
     def _was_given_up(self, attempt: SaveAttempt) -> bool:
         """Return whether a write lacks its files because the peers of a lost writer have deleted them."""
-        quorum, writers = attempt.assignment.quorum, attempt.assignment.writers
+        quorum = attempt.assignment.quorum
+        writers = attempt.assignment.writers
         has_vanished = isinstance(getattr(attempt.error, "__context__", None), FileNotFoundError)
         return has_vanished and len(self._directory.membership.remaining(quorum, writers)) < len(writers)
 

@@ -109,7 +109,8 @@ class Snapshots(Feature):
         return found
 
     def _warn_of_leftovers(self) -> None:
-        names, rank = self._hosts.names, self._settings.group_rank
+        names = self._hosts.names
+        rank = self._settings.group_rank
         looks = not self._has_looked and names.index(names[rank]) == rank
         self._has_looked = True
         if looks and (text := describe_leftovers(self._parts.root)):
@@ -162,7 +163,9 @@ class Snapshots(Feature):
 
     def _plan(self, writers: list[int]) -> Share:
         """Return what this rank writes, or raise `StorageError` if its host lacks the room. Copy nothing."""
-        own, hosts, rank = self._contents.own, self._hosts.names, self._settings.group_rank
+        own = self._contents.own
+        hosts = self._hosts.names
+        rank = self._settings.group_rank
         with self._contents.to_save(self._quorums.connections.group_votes) as (state, differing):
             share = Share(
                 state,
@@ -215,7 +218,8 @@ class Snapshots(Feature):
             receipt = store.write(name, share)
         finally:
             share.release()
-        receipts, until = [receipt], time.monotonic() + self._settings.heal_timeout
+        receipts = [receipt]
+        until = time.monotonic() + self._settings.heal_timeout
         while len(receipts) < share.writers and time.monotonic() < until:  # `commit` reports a missing one.
             if share.writer or self._given_up.wait(_POLL_S):  # The first writer completes the part.
                 return

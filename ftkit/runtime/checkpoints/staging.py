@@ -63,7 +63,8 @@ class Staging:
     def finish(self) -> set[str]:
         """Copy the remaining tensors, and return the names of those that have changed meanwhile."""
         self._share.stage()
-        later, self._later = self._later, {}
+        later = self._later
+        self._later = {}
         changed = set(self._share.changed)
         for device in {tensor.device for tensor, _ in later.values()}:  # The host waits once for each device.
             pairs = {name: pair for name, pair in later.items() if pair[0].device == device}

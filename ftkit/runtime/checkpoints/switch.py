@@ -77,7 +77,8 @@ class Switch:
 
     def check_names(self) -> None:
         """Raise `JobMismatch` if both sides have global parameters, but under different names."""
-        theirs, own = self._stored_at(_WEIGHTS), _get(self._live, _WEIGHTS)
+        theirs = self._stored_at(_WEIGHTS)
+        own = _get(self._live, _WEIGHTS)
         if theirs and own and not theirs.keys() <= own.keys():
             raise JobMismatch(f"the script has no {min(theirs.keys() - own.keys())}; {_ADVICE}")
 
@@ -109,7 +110,8 @@ class _WithinLocal(Switch):
 
     def destination(self) -> Any:
         self._names = list(self._stored_at(_NAMES).values())
-        names, moments = _get(self._live, _NAMES), _get(self._live, (*_OUTER, "moments"))
+        names = _get(self._live, _NAMES)
+        moments = _get(self._live, (*_OUTER, "moments"))
         if moments is None or sorted(names) != sorted(self._names):  # Older releases stored no names.
             self._names = []
             is_same = len(self._stored_at((*_OUTER, "rounds"))) == len(
@@ -119,7 +121,8 @@ class _WithinLocal(Switch):
         return _put(self._live, (*_OUTER, "moments"), _reordered(moments, names, self._names))
 
     def convert(self, saved: Any) -> Any:
-        theirs, own = _get(saved, _OUTER), _get(self._live, _OUTER)
+        theirs = _get(saved, _OUTER)
+        own = _get(self._live, _OUTER)
         if theirs is None:  # LocalSGD has no outer optimizer.
             theirs = own
         elif isinstance(theirs, dict) and isinstance(own, dict):
@@ -144,7 +147,8 @@ class _ToLocal(Switch):
         return _put(into, self._path, self._like_stored(_get(into, self._path) or weights, self._path))
 
     def convert(self, saved: Any) -> Any:
-        live, weights = self._live, _get(saved, self._path)
+        live = self._live
+        weights = _get(saved, self._path)
         state = {name: saved.get(name, part) for name, part in live.items()}
         shards = {key: one.to_local() if isinstance(one, DTensor) else one for key, one in weights.items()}
         state = _put(state, _WEIGHTS, _renamed(shards, _get(live, _WEIGHTS)))
@@ -175,8 +179,10 @@ class _FromLocal(Switch):
         return _put({**others, INNER: {"state": others.get("user")}}, _WEIGHTS, weights)
 
     def convert(self, saved: Any) -> Any:
-        live, weights = self._live, _get(saved, _WEIGHTS)
-        shared, inner = saved.pop(LOCAL), saved.pop(INNER, {})
+        live = self._live
+        weights = _get(saved, _WEIGHTS)
+        shared = saved.pop(LOCAL)
+        inner = saved.pop(INNER, {})
         self.step = max(self.step, shared["inner_steps"])
         saved |= {"user": inner["state"]} if "state" in inner else {}
         saved |= {"epoch": live["epoch"]} if "epoch" in live else {}

@@ -239,7 +239,8 @@ class StepDriver:
 
     def close(self, *, ended: bool) -> None:
         """Record that the manager is closing. `ended` means that the script has finished its training."""
-        self.closed, self.has_finished = True, ended
+        self.closed = True
+        self.has_finished = ended
 
     # -- a script that drops its batches ----------------------------------------------------------------
 
@@ -275,7 +276,8 @@ class StepDriver:
             raise ConfigError(
                 "planned_batch does not work with DiLoCo or LocalSGD, whose replicas step apart"
             )
-        self.is_local, self.allocator = True, allocator
+        self.is_local = True
+        self.allocator = allocator
         for feature in self._features:
             if not feature.in_local_training:
                 self._features.remove(feature)

@@ -32,7 +32,8 @@ logger = logging.getLogger(__name__)
 Ask = Callable[[Callable[[], None]], None]
 """Makes the training thread call a function at the end of an inner step."""
 
-_BUSY, _READY = 1, 2
+_BUSY = 1
+_READY = 2
 """How a replica that has trained offers its state. A busy one has ignored the last request for it."""
 
 
@@ -66,7 +67,8 @@ class Lending(Feature):
         self._step = step = peers.step
         self._ask = ask
         self._healer = step.quorums.healer
-        self._apply_round, self._on_healed = apply_round, on_healed
+        self._apply_round = apply_round
+        self._on_healed = on_healed
         self._timeout_s = step.quorums.settings.timeout
         self._is_busy = False
         self._lends = threading.Lock()
@@ -98,9 +100,11 @@ class Lending(Feature):
             HealError: the state cannot be sent or received, and a retry would fail too.
             JobMismatch: the peers have registered no state.
         """
-        peers, quorum = self._peers, self._step.quorums.quorum
+        peers = self._peers
+        quorum = self._step.quorums.quorum
         assert quorum is not None, "a quorum has been joined"
-        names, has_rounds = peers.members(), peers.version.step > 0
+        names = peers.members()
+        has_rounds = peers.version.step > 0
         lends = peers.inner is not None and not lacks and (has_stepped or has_rounds)
         own = lends * (_BUSY if peers.in_group([self._is_busy])[0] else _READY), lacks
         flags = peers.agree([flag * (name == peers.name) for name in names for flag in own])
@@ -143,7 +147,8 @@ class Lending(Feature):
 
     def _publish(self, quorum_id: int, script: Lendable) -> None:
         """Publish a copy on the training thread. An error is published instead, and ends only the joiners."""
-        name, transport = _name(quorum_id), self._healer.transport
+        name = _name(quorum_id)
+        transport = self._healer.transport
         try:
             # It may run collectives, so all ranks call it even if the quorum has ended (H5).
             state = script.lend()
@@ -162,7 +167,9 @@ class Lending(Feature):
 
     def _download(self, quorum_id: int, source: Record, into: object) -> dict[str, Any]:
         """Download what `source` has published, unless the group's first rank does so for all ranks."""
-        healer, name, settings = self._healer, _name(quorum_id), self._step.quorums.settings
+        healer = self._healer
+        name = _name(quorum_id)
+        settings = self._step.quorums.settings
         found: Any = {"state": None}
         try:
             healer.begin(quorum_id, name)
@@ -180,12 +187,14 @@ class Lending(Feature):
         into = examples if isinstance(self._healer.transport, HTTPTransport) else examples.state
         source = self._step.quorums.offers[quorum_id].records[lender]
         lent: Any = {}
-        why, is_final = "another rank of this group has not received it", False
+        why = "another rank of this group has not received it"
+        is_final = False
         try:
             with peers.awaiting():
                 lent = self._download(quorum_id, source, into)
             if "error" in lent:
-                why, is_final = f"its `state_dict` has failed with {lent['error']}", True
+                why = f"its `state_dict` has failed with {lent['error']}"
+                is_final = True
         except TransportError as error:
             why, is_final = first_line(error), isinstance(error, StateMismatch)
         has_failed, must_exit = peers.in_group(["state" not in lent, is_final], comes_late=True)

@@ -67,7 +67,8 @@ class Peers(Feature):
         checkpoints: Checkpointer | None,
     ) -> None:
         """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas."""
-        quorums, settings = step.quorums, step.quorums.settings
+        quorums = step.quorums
+        settings = step.quorums.settings
         self.inner = state.take("user")
         """The load and save functions for the script's own state, or None.
 
@@ -79,7 +80,8 @@ class Peers(Feature):
         state.beside_training = True
         self.name = settings.replica_id
         self.num_ranks = settings.group_world_size
-        self.meter, self.checkpoints = meter, checkpoints
+        self.meter = meter
+        self.checkpoints = checkpoints
         self.timer = quorums.timer
         self.step = self._step = step
         self.timeout_s = settings.timeout
@@ -96,13 +98,18 @@ class Peers(Feature):
         self._attempted = BROKEN
         """The version that the parameters will have if the latest synchronization is committed."""
         self._awaits = self._stopped = self._has_left = False
-        self._summing_since, self._warns_after_s = math.inf, min(settings.timeout, _ALONE_S)
+        self._summing_since = math.inf
+        self._warns_after_s = min(settings.timeout, _ALONE_S)
         self.has_ended = False
         """Whether the background thread has stopped."""
         # These methods are delegated unchanged.
-        self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
-        self.vote, self.finish, self.told = step.vote, step.finish, step.told
-        self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
+        self.members = quorums.members
+        self.note_inner_step = quorums.progress.inner_step
+        self.vote = step.vote
+        self.finish = step.finish
+        self.told = step.told
+        self.wait = quorums.mailbox.wait
+        self.wake = quorums.mailbox.wake
         self.registered = Attendance(quorums).registered
         self.start_timer = driver.start_timer
         self.note_merge = driver.note_merge
@@ -120,7 +127,8 @@ class Peers(Feature):
         """
         self._has_greeted = False
         self._join_job()
-        self._patience_s, self._asked_at = patience_s, math.inf
+        self._patience_s = patience_s
+        self._asked_at = math.inf
         try:
             self._step.join()
         finally:
@@ -250,7 +258,8 @@ class Peers(Feature):
 
     def stop(self, *, finished: bool) -> None:
         """Stop waiting for peers, because this replica has stopped training. Any thread may call this."""
-        quorums, why = self._step.quorums, "training has ended"
+        quorums = self._step.quorums
+        why = "training has ended"
         if self.checkpoints is not None and not finished and has_crashed():
             self.checkpoints.script_has_failed = True  # The round thread cannot see the script's exception.
         if not finished and self._connections.group_votes is not None:
@@ -304,7 +313,8 @@ class Peers(Feature):
         quorums = self._step.quorums
         is_awaited = self._connections.votes.is_missed(ALL)
         if is_awaited or self._rank.error:
-            self._has_left, why = True, "local training has ended on this replica"
+            self._has_left = True
+            why = "local training has ended on this replica"
             logger.info("%s: %s leaves the quorum", why, self.name)
             peers_go_on = is_awaited and len(self.members()) > quorums.settings.min_replicas
             quorums.leave(why, asked=False)
@@ -312,7 +322,9 @@ class Peers(Feature):
 
     def _end_wait_if_asked(self) -> None:
         """Leave if no quorum forms in time. If the job has finished, no peer needs this replica's updates."""
-        why, patience_s, now = self._step.signalled, self._patience_s, time.monotonic()
+        why = self._step.signalled
+        patience_s = self._patience_s
+        now = time.monotonic()
         if why and patience_s is not None:
             self._asked_at = min(self._asked_at, now)
             if why == FINISHED or now >= self._asked_at + patience_s:

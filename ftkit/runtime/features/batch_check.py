@@ -69,7 +69,9 @@ class BatchCheck(Feature):
         `has_loader` returns whether a data loader restores its position from peers. The check for repeated
         data is then skipped.
         """
-        self._models, self._place, self._has_loader = models, place, has_loader
+        self._models = models
+        self._place = place
+        self._has_loader = has_loader
         self.seen: list[int] = []
         """The hashes of the batches that were checked so far, on any replica.
 
@@ -87,7 +89,8 @@ class BatchCheck(Feature):
         """The hash of the current step's inputs, or 0 if there were none."""
         self._copies: deque[HostCopy] = deque()
         """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
-        self._identical, self._repeated = _Evidence(IDENTICAL_BATCHES), _Evidence(_REPEATED)
+        self._identical = _Evidence(IDENTICAL_BATCHES)
+        self._repeated = _Evidence(_REPEATED)
 
     def save_entries(self) -> Mapping[str, object]:
         """Return the hashes of the checked batches."""
@@ -118,11 +121,12 @@ class BatchCheck(Feature):
         self.on_abort()
 
     def _add(self, inputs: object) -> None:
-        for tensor in tensors_within(inputs) if torch.is_grad_enabled() else ():
-            with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
-                self._copies.append(HostCopy(_sample_of(tensor)))
-            while self._copies and self._copies[0].is_ready():
-                self._hash_next()
+        if torch.is_grad_enabled():
+            for tensor in tensors_within(inputs):
+                with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
+                    self._copies.append(HostCopy(_sample_of(tensor)))
+                while self._copies and self._copies[0].is_ready():
+                    self._hash_next()
 
     def _hash_next(self) -> None:
         copy = self._copies.popleft().get()
@@ -143,7 +147,8 @@ class BatchCheck(Feature):
         self._has_stepped = True
         if not self._steps_left:
             return
-        slots, place = reduced.plane, self._place()
+        slots = reduced.plane
+        place = self._place()
         if self._hash:
             others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
             self._identical.add(self._hash, matches=self._hash in others)
@@ -152,7 +157,8 @@ class BatchCheck(Feature):
             self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
         new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
         self.seen = [*self.seen, *new][:_REMEMBERED]
-        self._steps_left, self._hash = self._steps_left - 1, 0
+        self._steps_left = self._steps_left - 1
+        self._hash = 0
         if not self._steps_left:
             self._before = set()
             self.stop()

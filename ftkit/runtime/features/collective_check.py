@@ -37,14 +37,17 @@ class CollectiveCheck(Feature):
     in_local_training = False  # An inner step is meant to cover one replica.
 
     def __init__(self, step: TrainingStep, state: StateRegistry, script: Script, opened: ExitStack) -> None:
-        self._step, self._state, self._script = step, state, script
+        self._step = step
+        self._state = state
+        self._script = script
         self._seen: set[tuple[str, int]] = set()
         self._new: list[tuple[Call, bool, bool]] = []
         """The calls that wait for a verdict, whether each names the default group, and whether it has run."""
         watch(self._note, opened)
 
     def _note(self, call: Call, group: object, runs: bool) -> None:
-        step, state = self._step, self._state
+        step = self._step
+        state = self._state
         if (call.file, call.line) in self._seen or group not in (None, dist.group.WORLD):
             return
         trains = torch.is_grad_enabled() and any(
@@ -68,7 +71,8 @@ class CollectiveCheck(Feature):
         settings = self._step.quorums.settings
         if not self._new or max(settings.planned_replicas, self._step.num_replicas()) < 2:
             return
-        calls, self._new = self._new, []
+        calls = self._new
+        self._new = []
         is_sharded = settings.group_world_size > 1 and not self._state.has_copies
         if is_sharded and not any(isinstance(one, DTensor) for one in self._state.declared_parameters()):
             return  # The script divides its model by hand, or averages within its group itself.

@@ -34,7 +34,8 @@ class FinalCheck(Feature):
     in_local_training = False  # It has a comparison of its own.
 
     def __init__(self, quorums: Quorums, state: StateRegistry) -> None:
-        self._quorums, self._state = quorums, state
+        self._quorums = quorums
+        self._state = state
 
     def before_exit(self, *, ended: bool) -> None:
         """Compare the states if training is complete."""
@@ -48,7 +49,8 @@ class FinalCheck(Feature):
             logger.info(text, first_line(error))
 
     def _compare(self) -> None:
-        quorums, connections = self._quorums, self._quorums.connections
+        quorums = self._quorums
+        connections = self._quorums.connections
         highest = partial(connections.votes.highest, timeout_s=PATIENCE_S)
         step = quorums.rank.version.step
         if highest([step, -step]) != [step, -step]:
@@ -61,7 +63,8 @@ class FinalCheck(Feature):
         right = choose(held)
         kept = [member for member, digest in digests.items() if digest == right]
         if drifted := [member for member in digests if member not in kept]:
-            tensors, version = self._state.divergence.report() or "unknown", quorums.rank.version
+            tensors = self._state.divergence.report() or "unknown"
+            version = quorums.rank.version
             logger.error(_DIVERGED, ", ".join(drifted), ", ".join(kept), version, tensors, kept[0])
             quorums.record("drifted", members=drifted, kept=kept)
             self._state.divergence.members = drifted

@@ -31,7 +31,9 @@ class FrozenSums(Feature):
     in_local_training = False
 
     def __init__(self, state: StateRegistry, step: TrainingStep) -> None:
-        self._state, self._step, self._rank = state, step, step.rank
+        self._state = state
+        self._step = step
+        self._rank = step.rank
         self._comparer = step.quorums.comparer
         self._frozen: list[torch.Tensor] | None = None
         """The parameters, which all members look up in the same steps."""
@@ -63,7 +65,8 @@ class FrozenSums(Feature):
 
     def ballot(self) -> Numbers | None:
         """Return the hash of this step's slice."""
-        state, count = self._state, self._rank.drift.every
+        state = self._state
+        count = self._rank.drift.every
         index = self._rank.version.step % count
         if self._frozen is None or not index:
             self._frozen = [] if self._step.shardings_differ else large_frozen(state.stored_parameters())

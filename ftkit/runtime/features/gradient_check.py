@@ -120,12 +120,14 @@ class GradientCheck(Feature):
         """Adopt the verdicts, and the recent norms unless this rank has its own."""
         found = json.loads(entries.get("gradient_check", "{}"))
         self._probation = found.get("probation", {})
-        for norm in () if self._recent.norms else found.get("norms", ()):
-            self._recent.add([norm])
+        if not self._recent.norms:
+            for norm in found.get("norms", ()):
+                self._recent.add([norm])
 
     def on_begin(self) -> None:
         """Move the batches if the step repeats a suspect one."""
-        step, triage = self._step, self._triage
+        step = self._step
+        triage = self._triage
         if not (triage.is_on or self._is_muted):
             return
         muted = triage.muted(step.begun_by)
@@ -169,8 +171,9 @@ class GradientCheck(Feature):
         if finding.action is Action.COMMIT:
             self._count_update(finding, reports)
             return True
-        for loader in self._loaders() if finding.action is Action.SKIP else ():
-            loader.skip_batches_of(finding.names)
+        if finding.action is Action.SKIP:
+            for loader in self._loaders():
+                loader.skip_batches_of(finding.names)
         self._quorums.fail(FtkitError(why))
         self._step.rank.dismiss(
             tuple(reports) if finding.action is Action.GIVE_UP else (), GiveUpReason.FAILS, why
@@ -182,7 +185,9 @@ class GradientCheck(Feature):
 
     def _exchange(self) -> dict[str, Measurement] | None:
         """Return the report of each member. After a failure, return None on all ranks of this group."""
-        quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
+        quorums = self._quorums
+        encode = msgspec.msgpack.encode
+        decode = msgspec.msgpack.decode
         data = max((one.mobility() for one in self._loaders()), default=Data.UNKNOWN)
         num_skipped = max((one.num_skipped_before() for one in self._loaders()), default=0)
         scale = self._step.passes.norms.loss_scale(

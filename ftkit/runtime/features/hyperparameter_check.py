@@ -14,7 +14,8 @@ class HyperparameterCheck(Feature):
     in_local_training = False  # Each replica follows its own schedule there.
 
     def __init__(self, state: StateRegistry, num_replicas: Callable[[], int]) -> None:
-        self._state, self._num_replicas = state, num_replicas
+        self._state = state
+        self._num_replicas = num_replicas
 
     def ballot(self) -> Numbers | None:
         """Return the hash, if another replica can differ."""

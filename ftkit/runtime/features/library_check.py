@@ -54,7 +54,9 @@ class LibraryCheck(Feature):
         self, step: TrainingStep, has_loader: Callable[[], bool], models: Callable[[], Iterable[nn.Module]]
     ) -> None:
         self._models = models
-        self.step, self.has_loader, self.ranks = step, has_loader, step.quorums.settings.group_world_size
+        self.step = step
+        self.has_loader = has_loader
+        self.ranks = step.quorums.settings.group_world_size
         self._has_seen_models = self._has_seen_loader = False
 
     def on_commit(self) -> None:

@@ -61,11 +61,16 @@ class Meter(Feature):
         self._has_fixed_batch = has_fixed_batch
         self._num_trained = self._num_planned = 0
         """The sums of the present and of the planned replicas over the job's committed steps."""
-        self._quorums, self._fraction, self._leave = quorums, fraction, leave
+        self._quorums = quorums
+        self._fraction = fraction
+        self._leave = leave
         self._num_bad_steps = 0
-        self._settings, self._timer = quorums.settings, quorums.timer
-        self._ledger, self._own = TimeAccount(), OwnTimes()
-        self._detector, self._policy = Detector(), DrainPolicy()
+        self._settings = quorums.settings
+        self._timer = quorums.timer
+        self._ledger = TimeAccount()
+        self._own = OwnTimes()
+        self._detector = Detector()
+        self._policy = DrainPolicy()
         self._inner: deque[list[float]] | None = None
         """With LocalSGD or DiLoCo, the times of each optimizer step since the last synchronization.
 
@@ -111,7 +116,8 @@ class Meter(Feature):
 
         `holds_up` says whether a slow replica makes the other replicas wait.
         """
-        self._inner, self._detector.holds_up = deque(), holds_up
+        self._inner = deque()
+        self._detector.holds_up = holds_up
 
     def totals(self) -> Totals | None:
         """Return how the job has used its time, or None if this replica does not know that yet."""
@@ -150,13 +156,15 @@ class Meter(Feature):
         quorums = self._quorums
         votes = quorums.connections.votes
         if votes is not self._channel:
-            self._channel, self._votes_left = votes, _FIRST_EXCHANGE
+            self._channel = votes
+            self._votes_left = _FIRST_EXCHANGE
         self._votes_left -= 1
         if self._votes_left:
             return []
         self._votes_left = WINDOW if self._inner is None else 1
         self._catch_up()
-        quorum, plan = quorums.quorum, quorums.rank.plan
+        quorum = quorums.quorum
+        plan = quorums.rank.plan
         assert quorum is not None, "a vote needs a quorum"
         assert plan is not None, "the rendezvous has made a plan"
         drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
@@ -182,9 +190,14 @@ class Meter(Feature):
 
     def read_ballot(self, reduced: Numbers) -> None:
         """Record the time of a step that the replicas have just voted to commit."""
-        sent, of_group = self._sent, reduced.group
-        rank, inner, timer = self._quorums.rank, self._inner, self._timer
-        quorum, previous, self._change = self._quorums.quorum, self._change, None
+        sent = self._sent
+        of_group = reduced.group
+        rank = self._quorums.rank
+        inner = self._inner
+        timer = self._timer
+        quorum = self._quorums.quorum
+        previous = self._change
+        self._change = None
         if inner is None and rank.plan is not None:  # In local training, each replica has its own pace.
             planned = max(self._settings.planned_replicas, rank.plan.num_replicas)
             self._num_planned += planned
@@ -202,7 +215,8 @@ class Meter(Feature):
             self._enter(quorum)
         elif sent:
             self._exchange(sent, reduced.plane, quorum)
-        self._step, self._committed_at = rank.version.step, time.monotonic()
+        self._step = rank.version.step
+        self._committed_at = time.monotonic()
         if inner is None:
             self._count(timer.take(), of_group, self._change)
         else:  # The wait for a round ends after that round's vote, so it is counted with the next round.
@@ -213,7 +227,8 @@ class Meter(Feature):
             self._report()
 
     def _catch_up(self) -> None:
-        uncounted, self._uncounted = self._uncounted, []
+        uncounted = self._uncounted
+        self._uncounted = []
         for spent, of_group in uncounted:
             self._count(spent, of_group, None)
 
@@ -227,12 +242,14 @@ class Meter(Feature):
         """
         self._step += 1
         data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
-        work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
+        work_s = data_s + compute_s + wait_s
+        recovery_s = quorum_s + regroup_s + discarded_s
         if of_group:  # A group is as slow as its slowest rank.
             micros, share = divmod(of_group[0], _SHARES)
             own_s = micros / 1e6  # It can exceed `work_s`, because the ranks begin a step at different times.
             data_s = own_s * share / (_SHARES - 1)
-            compute_s, wait_s = own_s - data_s, max(0.0, work_s - own_s)
+            compute_s = own_s - data_s
+            wait_s = max(0.0, work_s - own_s)
         if change is not None or recovery_s:
             failed, joined, *_ = change or Disruption(failed=True)
             hidden_s = self._quorums.take_salvage_wait()
@@ -294,13 +311,16 @@ class Meter(Feature):
     def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
         self._ledger.adopt(sent, reduced[:NUM_FIELDS])
         if self._ledger.is_open and not self._is_agreed:
-            self._is_agreed, self._report_at = True, 0.0
+            self._is_agreed = True
+            self._report_at = 0.0
         window = read_window(reduced[NUM_FIELDS:], quorum.members)
         if window is None:
             return
         if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.
             self._votes_left = 2 * WINDOW
-        self._own, detector, before = OwnTimes(), self._detector, self._detector.named
+        self._own = OwnTimes()
+        detector = self._detector
+        before = self._detector.named
         detector.add(window)
         if detector.named is not before:
             for member in sorted(detector.named.keys() - before.keys()):
@@ -320,7 +340,8 @@ class Meter(Feature):
         Every rank records the event. To keep the logs short, at most two replicas also log a warning: the
         slow replica and the first member of the quorum.
         """
-        name, settings = member[0], self._settings
+        name = member[0]
+        settings = self._settings
         self._quorums.record(kind, replica_id=name, **msgspec.structs.asdict(found))
         self._report_at = 0.0
         if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):

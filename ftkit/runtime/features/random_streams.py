@@ -47,7 +47,9 @@ class RandomStreams(Feature):
     """Saves, restores and separates the random number generators of one rank."""
 
     def __init__(self, state: StateRegistry, rank: Rank, group_rank: int) -> None:
-        self._state, self._rank, self._group_rank = state, rank, group_rank
+        self._state = state
+        self._rank = rank
+        self._group_rank = group_rank
         self.marks: dict[str, int] = {}
         """The generators that are not known to be equal on all replicas. This is replicated state.
 
@@ -143,22 +145,26 @@ class RandomStreams(Feature):
 
     def _end_head(self) -> None:
         """Find the generators from which a head has drawn, if one was running."""
-        before, self._running_head = self._running_head, {}
-        for name, state in self._get().items() if before else ():
-            if name in self._before_head or before.get(name, state) != state:
-                self._before_head[name] = before.get(name, state)
+        before = self._running_head
+        self._running_head = {}
+        if before:
+            for name, state in self._get().items():
+                if name in self._before_head or before.get(name, state) != state:
+                    self._before_head[name] = before.get(name, state)
 
     on_begin = _end_head
 
     def _follow_heads(self) -> None:
         """Move the generators from which the heads draw to the job's epoch, after a heal or a resume."""
-        received, self._received_heads = self._received_heads, {}
+        received = self._received_heads
+        self._received_heads = {}
         if not (received or self._rank.version.step):  # The job begins again, with the first head.
             self._set(self._before_head)
         for name in received.keys() & self._state.generators().keys():
             start, now = received[name]
             if differs := self._differs(name):
-                start, now = self._branch(name, start), self._branch(name, now)
+                start = self._branch(name, start)
+                now = self._branch(name, now)
             self._before_head[name] = self._pending.get(_HEAD + name, start)
             if name not in self.marks:  # A comparison has found it equal, so the steps keep it equal.
                 self._pending.setdefault(name, now)
@@ -188,7 +194,8 @@ class RandomStreams(Feature):
 
         `is_new_rank` means that the groups have grown, so that `saved` comes from another rank.
         """
-        own, self._pending = self.owner, {}
+        own = self.owner
+        self._pending = {}
         self._pending_step = self._rank.version.step
         if saved:
             self._pending = json.loads(saved.get(own) or saved[min(saved)])
@@ -237,7 +244,8 @@ class RandomStreams(Feature):
 
     def ballot(self) -> Numbers | None:
         """Return a hash of each generator, if a comparison is due."""
-        step, plan = self._rank.version.step, self._rank.plan
+        step = self._rank.version.step
+        plan = self._rank.plan
         if (step.bit_count() > 1 and step % _EVERY) or self._state.beside_training:
             return None
         if plan is None or (plan.num_replicas == 1 and not self._state.is_equal_on_ranks):
@@ -256,4 +264,5 @@ class RandomStreams(Feature):
 
     def on_commit(self) -> None:
         """Record that this rank has drawn from a stream of its own."""
-        self._has_trained, self._replaced = True, {}
+        self._has_trained = True
+        self._replaced = {}

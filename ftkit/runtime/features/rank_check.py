@@ -31,7 +31,8 @@ class RankCheck(Feature):
 
     def __init__(self, num_ranks: int, weights: Callable[[], Sequence[torch.Tensor]]) -> None:
         """`weights` returns the trained parameters, or none if the ranks are known to hold different ones."""
-        self._num_ranks, self._weights = num_ranks, weights
+        self._num_ranks = num_ranks
+        self._weights = weights
         self._commits = 0
         self._sample = (0, 0, 0)
         """The number of commits at the last checksum, a hash of the parameters' shapes, and that checksum."""

@@ -66,7 +66,8 @@ class StateProbe:
     """Collects the state after this process's first updates, and looks for what cannot be restored."""
 
     def __init__(self, save: Save, optimizer_state: Save) -> None:
-        self._save, self._optimizer_state = save, optimizer_state
+        self._save = save
+        self._optimizer_state = optimizer_state
         self._is_lazy: bool | None = None
         """Whether the optimizers began without tensors that only they can create."""
         self._due: set[int] = set()

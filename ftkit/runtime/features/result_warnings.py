@@ -32,7 +32,8 @@ class ResultWarnings(Feature):
         undo_later(opened, partial(listeners.remove, self._hear))
 
     def _hear(self, record: logging.LogRecord) -> None:
-        text, kind = record.getMessage(), (record.name, record.msg if record.args else "")
+        text = record.getMessage()
+        kind = (record.name, record.msg if record.args else "")
         if text not in self._heard and self._num_texts[kind] < _MOST_TEXTS:
             self._heard.add(text)
             self._num_texts[kind] += 1

@@ -52,7 +52,9 @@ class SchedulerCheck(Feature):
     in_local_training = False  # Each replica follows its own schedule there.
 
     def __init__(self, state: StateRegistry, rank: Rank, script: Script, opened: ExitStack) -> None:
-        self._state, self._rank, self._script = state, rank, script
+        self._state = state
+        self._rank = rank
+        self._script = script
         self._uses: MutableMapping[LRScheduler, _Use] = WeakIdKeyDictionary()
         self._due: list[LRScheduler] = []
         _checks.append(self)
@@ -62,7 +64,8 @@ class SchedulerCheck(Feature):
 
     def note(self, scheduler: LRScheduler) -> None:
         """Record a call of `scheduler.step()`. The scheduler's constructor makes the first one."""
-        script, step = self._script, self._rank.version.step
+        script = self._script
+        step = self._rank.version.step
         if scheduler.last_epoch == -1:
             is_refused = script.is_running and (not step or script.state is State.REPEATED_HEAD)
             self._uses[scheduler] = _Use(is_refused)
@@ -84,7 +87,8 @@ class SchedulerCheck(Feature):
         """Refuse a new scheduler that the state lacks, or warn of it."""
         if not self._due or self._rank.role is not Role.MEMBER:
             return
-        due, self._due = self._due, []
+        due = self._due
+        self._due = []
         try:
             saved = [*_dicts_in(self._state.save())]
         except Exception:  # `RestoreCheck`, the heals and the checkpoints report a callback that fails.
@@ -114,8 +118,9 @@ def _dicts_in(state: object) -> Iterator[Mapping[Any, Any]]:
     if isinstance(state, Mapping):
         yield state
         state = [*state.values()]
-    for part in state if isinstance(state, list | tuple) else ():
-        yield from _dicts_in(part)
+    if isinstance(state, list | tuple):
+        for part in state:
+            yield from _dicts_in(part)
 
 
 def _noting(step: Callable[..., None]) -> Callable[..., None]:
@@ -125,8 +130,9 @@ def _noting(step: Callable[..., None]) -> Callable[..., None]:
         is_counted = isinstance(self, ReduceLROnPlateau) or all(
             one is None for one in (*args, *kwargs.values())
         )
-        for check in _checks if not torch.compiler.is_compiling() and is_counted else ():
-            check.note(self)
+        if not torch.compiler.is_compiling() and is_counted:
+            for check in _checks:
+                check.note(self)
         return step(self, *args, **kwargs)
 
     return noting

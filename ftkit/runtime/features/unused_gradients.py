@@ -27,7 +27,8 @@ class UnusedGradients(Feature):
     """Removes the gradients in `Passes.unused` before the optimizer steps."""
 
     def __init__(self, passes: Passes) -> None:
-        self._passes, self._has_warned = passes, False
+        self._passes = passes
+        self._has_warned = False
 
     def ballot(self) -> Numbers:
         """Return a hash of the parameters' names and its negative, whose maxima show any difference."""

@@ -34,7 +34,8 @@ class UpdateDraws(Feature, Draws):
     in_local_training = False
 
     def __init__(self, state: StateRegistry, step: TrainingStep) -> None:
-        self._state, self._step = state, step
+        self._state = state
+        self._step = step
         self._seen: tuple[object, list[torch.optim.Optimizer]] = None, []
         """The quorum and the optimizers for which the next two attributes were computed."""
         self._generators: dict[str, RandomGenerator] = {}
@@ -72,18 +73,21 @@ class UpdateDraws(Feature, Draws):
         self._differing = {}
         if reduced is not _NO_DRAWS:
             self._read(reduced.plane)
-            for optimizer in self._state.optimizers() if self._differing else ():
-                surround_step(optimizer, self._before_step, self._after_step)
+            if self._differing:
+                for optimizer in self._state.optimizers():
+                    surround_step(optimizer, self._before_step, self._after_step)
 
     def _read(self, found: Sequence[int]) -> None:
         slots = {name: _SLOTS.get(name, _OTHERS) for name in self._generators}
         lowest = [-number for number in found[_OTHERS + 1 :]]
         self._differing = {name: found[at] for name, at in slots.items() if found[at] != lowest[at]}
-        self._compared, self._num_updates = (self._step.passes.step, torch.initial_seed()), 0
+        self._compared = (self._step.passes.step, torch.initial_seed())
+        self._num_updates = 0
 
     def compare(self) -> None:
         """Compare the generators now, for an update that precedes the vote. All replicas must call this."""
-        own, self._differing = self.ballot().plane, {}
+        own = self.ballot().plane
+        self._differing = {}
         if self._step.has_peers and (found := self._step.ask(lambda votes: votes.highest(own))):
             self._read(found)
 

@@ -163,7 +163,8 @@ class WrapperInterface(StepInterface):
         step = self._step
         if step.started or self._allreduce_begins:
             return
-        self._allreduce_begins, quorum = True, step.quorums.quorum
+        self._allreduce_begins = True
+        quorum = step.quorums.quorum
         self.need_step()
         if step.quorums.quorum is not quorum:
             step.report_error(GroupError("the members have changed since this step's all-reduces"))

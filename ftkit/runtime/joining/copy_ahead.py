@@ -97,10 +97,15 @@ class CopyAhead(Feature):
         streamed_bytes: Callable[[], int],
     ) -> None:
         """`streamed_bytes` returns how much of the state can follow during the first step (`stream.py`)."""
-        self._quorums, self._state, self._checkpoints = quorums, state, checkpoints
+        self._quorums = quorums
+        self._state = state
+        self._checkpoints = checkpoints
         self._streamed_bytes = streamed_bytes
-        self._healer, self._settings, self._rank = quorums.healer, quorums.settings, quorums.rank
-        self._mailbox, self._progress = quorums.mailbox, quorums.progress
+        self._healer = quorums.healer
+        self._settings = quorums.settings
+        self._rank = quorums.rank
+        self._mailbox = quorums.mailbox
+        self._progress = quorums.progress
         self._connections = quorums.connections
         limit_s = self._settings.heal_timeout + self._settings.quorum_timeout
         self._agree = partial(self._connections.agree, timeout_s=limit_s)
@@ -126,7 +131,9 @@ class CopyAhead(Feature):
         All ranks must call this method on the training thread. Only the first call copies, and only before
         the first quorum, because the job may need the state of a member.
         """
-        has_tried, self._has_tried, live = self._has_tried, True, self._healer.live
+        has_tried = self._has_tried
+        self._has_tried = True
+        live = self._healer.live
         if not has_tried and self._checkpoints is not None:
             self._checkpoints.before_join()
         if has_tried or live is None:
@@ -178,7 +185,10 @@ class CopyAhead(Feature):
             answer = self._ask(live, source, str(step))
         if self._agree([downloads and (answer is None or answer.version.step != step)])[0]:
             return False
-        began, received, moved, kept = time.monotonic(), None, 0, 0
+        began = time.monotonic()
+        received = None
+        moved = 0
+        kept = 0
         if answer is not None:
             try:
                 received, moved, kept = self._receive(live, source, answer, own)
@@ -203,7 +213,10 @@ class CopyAhead(Feature):
 
     def _measure(self, live: LiveState, source: msg.LiveSource, trained_bytes: int) -> Conditions | None:
         """Return the highest measurements of all ranks, or None if the source has not answered a rank."""
-        pace, s_per_byte, missing_bytes, frozen = JobPace(), 0.0, 0, frozen_weights(self._state)
+        pace = JobPace()
+        s_per_byte = 0.0
+        missing_bytes = 0
+        frozen = frozen_weights(self._state)
         try:
             if self._healer.downloads:  # These ranks share the link now as they would in a transfer.
                 pace = msgspec.msgpack.decode(live.transport.ask(source.address, PACE), type=JobPace)
@@ -274,7 +287,8 @@ class CopyAhead(Feature):
             if self._must_stop():
                 raise TransportAborted("this replica no longer needs the copy")
 
-        fetch, limit_s = live.transport.fetch_offer, self._settings.heal_timeout
+        fetch = live.transport.fetch_offer
+        limit_s = self._settings.heal_timeout
         with TransferReport(f"copying the state of {source.replica_id}", self._progress.transfer) as report:
             yield report, partial(fetch, source.address, deadline_s=limit_s, progress=update, verify=False)
 
@@ -328,7 +342,8 @@ class CopyAhead(Feature):
     def _copying(self) -> Iterator[None]:
         """Copy the state unless that was considered before, and refresh the copy while the block runs."""
         self.copy(may_rehearse=False)
-        live, rank = self._healer.live, self._rank
+        live = self._healer.live
+        rank = self._rank
         if live is None or rank.version != BROKEN or rank.plan is not None:
             yield
             return

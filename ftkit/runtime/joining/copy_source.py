@@ -30,12 +30,14 @@ from ftkit.runtime.state.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
 
-NEXT, AGAIN = "next", "again"
+NEXT = "next"
+AGAIN = "again"
 """The question for an outline of the next step boundary, and its repetition, which accepts a recent outline.
 
 The number of a step asks for that step's outline.
 """
-PACE, PROBE = "pace", "probe"
+PACE = "pace"
+PROBE = "probe"
 """The questions for the members' `JobPace`, and for zeros that measure the link. Both are answered at once.
 
 `PROBE` is followed by the number of bytes that the joiner lacks.
@@ -49,7 +51,8 @@ LATER = b"later"
 POLL_S = 0.5
 KEEP_S = 5.0
 """How many seconds an outline is kept, so that all ranks of a joiner can download it."""
-LATE_S, LATE_STEPS = 1.0, 3
+LATE_S = 1.0
+LATE_STEPS = 3
 """A source refuses if its last step boundary is this many seconds plus this many usual steps ago."""
 
 
@@ -83,13 +86,18 @@ class CopySource(Feature):
     def __init__(
         self, live: LiveState, state: StateRegistry, quorums: Quorums, num_loops_left: Callable[[], int]
     ) -> None:
-        self._live, self._state = live, state
-        self._rank, self._members, self._timer = quorums.rank, quorums.members, quorums.timer
+        self._live = live
+        self._state = state
+        self._rank = quorums.rank
+        self._members = quorums.members
+        self._timer = quorums.timer
         self._has_one_rank = quorums.settings.group_world_size == 1
         self._num_loops_left = num_loops_left
         self._changed = threading.Condition()
         self._is_asked = self._is_due = False
-        self._answer, self._step, self._answered_at = b"", -1, -math.inf
+        self._answer = b""
+        self._step = -1
+        self._answered_at = -math.inf
         self._boundary_at = self._committed_at = -math.inf
         self._steps_s: deque[float] = deque(maxlen=9)
         self._work_s: deque[float] = deque(maxlen=9)
@@ -155,7 +163,8 @@ class CopySource(Feature):
 
     def on_commit(self) -> None:
         """Measure the usual duration of a step, and sample the frozen weights after the first one."""
-        before, self._committed_at = self._committed_at, time.monotonic()
+        before = self._committed_at
+        self._committed_at = time.monotonic()
         if before > -math.inf:
             self._steps_s.append(self._committed_at - before)
         else:
@@ -163,7 +172,8 @@ class CopySource(Feature):
 
     def before_step(self) -> None:
         """Answer the joiners that wait, or free an outline that none of them needs any more."""
-        self._boundary_at, rank = time.monotonic(), self._rank
+        self._boundary_at = time.monotonic()
+        rank = self._rank
         if not (self._is_asked if self._has_one_rank else self._is_due):
             if self._answer and self._boundary_at > self._answered_at + KEEP_S:
                 self._answer = b""

@@ -32,6 +32,7 @@ def checksum_s(tensors: list[torch.Tensor]) -> float:
     on_host = [one for one in tensors if one.is_cpu]
     if not on_host:
         return 0.0
-    timed, began = memory_of(max(on_host, key=torch.numel))[:_TIMED_BYTES], time.thread_time()
+    timed = memory_of(max(on_host, key=torch.numel))[:_TIMED_BYTES]
+    began = time.thread_time()
     checksum([memory_view(timed)])
     return (time.thread_time() - began) / len(timed) * sum(one.nbytes for one in on_host)

@@ -23,7 +23,8 @@ class Rehearsal(Feature):
     """Decides whether a rank rehearses, and presents the expected quorum to the script meanwhile."""
 
     def __init__(self, step: TrainingStep, copy_ahead: CopyAhead) -> None:
-        self._step, self._copy_ahead = step, copy_ahead
+        self._step = step
+        self._copy_ahead = copy_ahead
         self._quorums = step.quorums
         self._is_allowed = step.quorums.settings.rehearse is not False
         self._has_voted = False
@@ -46,7 +47,8 @@ class Rehearsal(Feature):
         step = self._step
         if step.started:
             return
-        is_allowed, self._is_allowed = self._is_allowed, False
+        is_allowed = self._is_allowed
+        self._is_allowed = False
         if may_rehearse and is_allowed:
             self._begin()
         if step.rank.role is Role.REHEARSING:

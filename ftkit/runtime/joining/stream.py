@@ -78,8 +78,12 @@ class MomentStream(Feature):
     in_local_training = False
 
     def __init__(self, transport: HTTPTransport, state: StateRegistry, step: TrainingStep) -> None:
-        self._transport, self._state, self._step = transport, state, step
-        self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
+        self._transport = transport
+        self._state = state
+        self._step = step
+        self._quorums = step.quorums
+        self._rank = step.rank
+        self._settings = step.quorums.settings
         self._is_agreed = False
         """Whether the members of the current quorum have decided on a late transfer."""
         self._records: Mapping[str, Record] = {}
@@ -102,7 +106,8 @@ class MomentStream(Feature):
     def _find(self) -> Moments:
         """Return the moments of the stock optimizers that ftkit itself saves and loads."""
         optimizers: dict[str, torch.optim.Optimizer] = {}
-        owners, objects = [], self._state.objects
+        owners = []
+        objects = self._state.objects
         inner = {id(wrapper): wrapper.optimizer for wrapper in self._step.passes.updates.wrappers}
         for name, item in objects.by_name.items():
             if isinstance(item, torch.optim.Optimizer) and name not in objects.own:
@@ -174,14 +179,17 @@ class MomentStream(Feature):
     @contextmanager
     def _around_heal(self) -> Iterator[None]:
         """Leave the moments out of the heal in the block, and then begin their transfer."""
-        plan, records = self._rank.plan, self._records
+        plan = self._rank.plan
+        records = self._records
         assert plan is not None, "a heal follows a plan"
         if not self._is_agreed or plan.drifted or forwarders(routes_of(plan, records)):
             yield
             self._has_failed = False
             return
         moments = self._state.objects.moments = self._find()
-        self._quorum, self._was_used, self._has_failed = self._rank.quorum, False, plan.heals
+        self._quorum = self._rank.quorum
+        self._was_used = False
+        self._has_failed = plan.heals
         self._has_begun = False
         moments.hide(lambda: self._use_here() if self._has_begun else self._refuse_in_heal(moments))
         with self._state.objects.without(moments):
@@ -196,15 +204,15 @@ class MomentStream(Feature):
         self._was_used |= moments.has_loaded
 
     def _begin(self, moments: Moments, records: Mapping[str, Record]) -> None:
-        quorum, plan, own, place = (
-            self._quorum,
-            self._rank.plan,
-            self._rank.replica_id,
-            self._settings.group_rank,
-        )
+        quorum = self._quorum
+        plan = self._rank.plan
+        own = self._rank.replica_id
+        place = self._settings.group_rank
         assert quorum is not None, "the heal has succeeded"
         assert plan is not None, "the heal has succeeded"
-        routes, tensors, downloads = routes_of(plan, records), moments.tensors, self._quorums.healer.downloads
+        routes = routes_of(plan, records)
+        tensors = moments.tensors
+        downloads = self._quorums.healer.downloads
 
         def addresses(names: Sequence[str]) -> list[str]:
             return [records[name].transports[place] for name in names if downloads]
@@ -223,7 +231,8 @@ class MomentStream(Feature):
         first, *others = records[own].transports
         passes_on = downloads and self._state.is_received_once
         self._readers += others if passes_on else []
-        sources, siblings = addresses(routes[own].sources) or [first], addresses(routes[own].siblings)
+        sources = addresses(routes[own].sources) or [first]
+        siblings = addresses(routes[own].siblings)
         for optimizer in moments.optimizers.values():
             self._hooks.enter_context(optimizer.register_state_dict_pre_hook(lambda _: self._vouch(moments)))
         devices = {tensor.device for tensor in tensors.values()}
@@ -263,8 +272,10 @@ class MomentStream(Feature):
                         raise
         assert report.last is not None, "a fetch reports its end"
         self._rank.end_stream(quorum.id)
-        self._arrived, self._has_failed = _name(quorum), False
-        nbytes, seconds = report.last.bytes_done, report.last.elapsed_s
+        self._arrived = _name(quorum)
+        self._has_failed = False
+        nbytes = report.last.bytes_done
+        seconds = report.last.elapsed_s
         self._quorums.progress.healed(nbytes, self._rank.held)
         self._quorums.record("streamed", bytes=nbytes, seconds=seconds)
         level = logging.DEBUG if self._settings.group_rank else logging.INFO
@@ -283,7 +294,8 @@ class MomentStream(Feature):
     def _wait(self, is_done: Callable[[], bool]) -> None:
         """Wait until `is_done()` or the quorum has failed, and then end this rank's part in the transfer."""
         with self._ending:
-            quorum, self._waiting_since = self._quorum, time.monotonic()
+            quorum = self._quorum
+            self._waiting_since = time.monotonic()
             until = self._waiting_since + self._settings.heal_timeout
             try:
                 with self._quorums.connections.script_waits():
@@ -347,7 +359,8 @@ class MomentStream(Feature):
     def end(self) -> None:
         """Stop downloading and serving, and let the script reach the moments again."""
         with self._ending:
-            quorum, moments = self._quorum, self._state.objects.moments
+            quorum = self._quorum
+            moments = self._state.objects.moments
             if quorum is None or moments is None:
                 return
             if self._download is not None:

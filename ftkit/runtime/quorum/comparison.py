@@ -52,8 +52,11 @@ class Comparer:
         place: Callable[[], int],
     ) -> None:
         """`spread` is `Healer.spread`. `place` returns a number for the script's epoch and its stage."""
-        self._state, self._connections, self._settings = state, connections, settings
-        self._spread, self._place = spread, place
+        self._state = state
+        self._connections = connections
+        self._settings = settings
+        self._spread = spread
+        self._place = place
         self._timeout_s = settings.heal_timeout
         self._hyperparameters = ""
         """A description of the hyperparameters that differed before the last comparison."""
@@ -100,7 +103,8 @@ class Comparer:
             self._together(examine, highest)
             self._repair_copies(rank)
             return self._exchange_digests(rank)
-        ahead, self._ahead = self._ahead, _NOTHING
+        ahead = self._ahead
+        self._ahead = _NOTHING
         is_recent = rank.quorum is not None and rank.quorum.id == ahead.quorum_id and not rank.drift.found
         numbers = self._together(
             partial(self._exchange_digests, ahead=ahead if is_recent else _NOTHING), rank
@@ -136,7 +140,8 @@ class Comparer:
         own = rank.drift.held(self.digest() * rank.is_up_to_date, finite=self._state.is_finite())
         parts = self._together(partial(votes.all_gather, timeout_s=self._timeout_s), json.dumps(own).encode())
         held = [HeldState(*json.loads(part)) for part in parts]
-        first, right = votes.rank - self._settings.group_rank, choose(held)
+        first = votes.rank - self._settings.group_rank
+        right = choose(held)
         is_right = [one.digest == right for one in held[first : first + self._settings.group_world_size]]
         if any(is_right) and not all(is_right) and self._state.is_equal_on_ranks:
             if own.digest != right:

@@ -186,7 +186,8 @@ class Connections:
         """All-reduce tensors in place within this group. Raise GroupError if a rank has exited."""
         settings = self._settings
         if self._group_data is None:
-            limit, device = settings.quorum_timeout, tensors[0].device
+            limit = settings.quorum_timeout
+            device = tensors[0].device
             if device.type == "cuda":
                 self._group_data = ProcessGroupNCCL(timeout_s=limit, device=device)
             else:
@@ -279,7 +280,8 @@ class Connections:
         this method.
         """
         assert self.shard_table is not None, "only groups that shard differently call this"
-        plane, numbers = self.shard_table.plane, gather_integers(self.votes, number)
+        plane = self.shard_table.plane
+        numbers = gather_integers(self.votes, number)
         return sum(numbers[place] for place in plane.groups[plane.group]) % WRAP or 1
 
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
@@ -368,7 +370,8 @@ class Connections:
     def drop_ahead(self, why: str, *, keep: int = 0) -> None:
         """Close all connections that were opened in advance. Keep the process group of quorum `keep`."""
         with self._lock:
-            dropped, self._ahead = self._ahead, {}
+            dropped = self._ahead
+            self._ahead = {}
         for votes in dropped.values():
             votes.abort(why)
             votes.close()
@@ -385,7 +388,8 @@ class Connections:
 
         Call this only when all replicas have switched to the new connection.
         """
-        before, self._previous = self._previous, None
+        before = self._previous
+        self._previous = None
         if before is not None:
             before.close()
 
@@ -407,7 +411,8 @@ class Connections:
                 self._form_error = error
 
         self._wait_formed()
-        self._form_error, self._failed_preparations = None, 0
+        self._form_error = None
+        self._failed_preparations = 0
         if self._adopt(quorum.id):
             return
         if not self.shares_device:
@@ -516,7 +521,8 @@ class Connections:
                 self.data.wait_for_device()
                 with self._lock:  # an abort either happens before this block or aborts the new group
                     self._check()
-                    self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
+                    self._forming = self.pool.start(self._postponed, "ftkit-form")
+                    self._postponed = None
 
     def await_forming(self) -> None:
         """Wait for the end of `begin_forming`. The first all-reduce raises its error."""
@@ -556,7 +562,8 @@ class Connections:
             self._aborted = self._aborted or why
         self.votes.abort(why)
         self._discard_all(why)  # this comes first, so that `form` cannot adopt a group after the abort
-        forming, until = self._forming, time.monotonic() + _FORMS_S
+        forming = self._forming
+        until = time.monotonic() + _FORMS_S
         self.data.abort(why)
         while forming is not None and not forming.wait(0.005) and time.monotonic() < until:
             self.data.abort(why)  # the first abort may have come before the group started to form

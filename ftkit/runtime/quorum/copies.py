@@ -54,8 +54,11 @@ class Copies:
         self, settings: Settings, state: StateRegistry, connections: Connections, connect: Callable[[], None]
     ) -> None:
         """`connect` connects the ranks of this group with each other."""
-        self._state, self._connections, self._connect = state, connections, connect
-        self._num_ranks, self._declared = settings.group_world_size, settings.replicated_ranks
+        self._state = state
+        self._connections = connections
+        self._connect = connect
+        self._num_ranks = settings.group_world_size
+        self._declared = settings.replicated_ranks
         self._found: bool | None = None
         self._is_ddp = self._is_final = False
         self.differ = False
@@ -127,7 +130,8 @@ class Copies:
 
     def _find_own_objects(self) -> None:
         """Note the objects that not all ranks have alike, if a wrapper has shown that they hold copies."""
-        state, group = self._state, self._connections.group_votes
+        state = self._state
+        group = self._connections.group_votes
         is_unknown = self.number == 1 or not state.models()
         if group is None or state.beside_training or self._connections.agree([is_unknown])[0]:
             return
@@ -142,7 +146,8 @@ class Copies:
 
     def _compare(self) -> None:
         state = self._state
-        models, weights = state.models(), _with_values(state.unsharded_weights())
+        models = state.models()
+        weights = _with_values(state.unsharded_weights())
         frozen = [
             p for p in state.declared_parameters() if not (p.requires_grad or p in state.divergence.exempt)
         ]

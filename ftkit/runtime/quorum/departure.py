@@ -60,9 +60,14 @@ class Departure:
         progress: ProgressReporter,
         log: RankLog,
     ) -> None:
-        self._settings, self._rank, self._tell_keeper = settings, rank, tell_keeper
-        self._mailbox, self._connections, self._features = mailbox, connections, features
-        self._progress, self.record = progress, log.record
+        self._settings = settings
+        self._rank = rank
+        self._tell_keeper = tell_keeper
+        self._mailbox = mailbox
+        self._connections = connections
+        self._features = features
+        self._progress = progress
+        self.record = log.record
         self._handover_ends_at = math.inf
         self.finished = False
         """Whether training has reached its end."""
@@ -113,7 +118,8 @@ class Departure:
 
         `cause` is the error of the last quorum, and `differing` names the tensors that last differed.
         """
-        rank, own = self._rank, self._settings.replica_id
+        rank = self._rank
+        own = self._settings.replica_id
         try:
             fault = GiveUpReason(*self._connections.agree([rank.fault]))
         except GroupError as error:
@@ -155,8 +161,9 @@ class Departure:
                 ITERATION_S,
             )
         with self._features.during(Phase.LEAVING):
-            for feature in self._features if why != FINISHED else ():
-                feature.before_exit(ended=self.finished)
+            if why != FINISHED:
+                for feature in self._features:
+                    feature.before_exit(ended=self.finished)
             self.say_goodbye(planned=self._rank.planned, finished=self.finished)
             if why == FINISHED:
                 logger.warning(
@@ -195,7 +202,8 @@ class Departure:
         self._progress.mark(StepPhase.LEAVING)
         self.record("left")
         self._features.call(Feature.before_goodbye)
-        version, since = self._rank.held, self._rank.trains_since or 0
+        version = self._rank.held
+        since = self._rank.trains_since or 0
         self._tell_keeper(
             ev.Goodbye(
                 how=how,

@@ -196,7 +196,8 @@ class Healer:
         routes = routes_of(plan, records)
         forwarding = forwarders(routes)
         depth = routes[rank.replica_id].depth if plan.heals else -1
-        name, served_as = _transfer_name(plan, depth), _transfer_name(plan, depth + 1)
+        name = _transfer_name(plan, depth)
+        served_as = _transfer_name(plan, depth + 1)
         heals = plan.heals
         report = TransferReport(f"healing to version {plan.version}", self._show_progress)
         state: object = None

@@ -137,7 +137,8 @@ class Mailbox:
 
     def _end(self, error: BaseException) -> None:
         if self.fatal is None:
-            self.fatal, self.untold_since = error, time.monotonic()
+            self.fatal = error
+            self.untold_since = time.monotonic()
 
     def check(self) -> None:
         """Raise the pending fatal error, if there is one."""
@@ -209,5 +210,6 @@ class Mailbox:
         announced so far.
         """
         with self._changed:
-            offer, self.offer = self.offer, None
+            offer = self.offer
+            self.offer = None
             return offer, self.offered

@@ -109,7 +109,8 @@ class Quorums:
         self._quorum_timeout_s = settings.quorum_timeout
         self._salvage_wait_s = 0.0
         self.log = log = RankLog(self.rank, timeline, keeper.send, settings.group_rank)
-        self.record, self.log_event = log.record, log.log_event
+        self.record = log.record
+        self.log_event = log.log_event
         self.departure = Departure(
             settings, self.rank, keeper.send, mailbox, connections, self.features, progress, log
         )
@@ -194,7 +195,8 @@ class Quorums:
 
         This does nothing unless the current quorum has failed.
         """
-        quorum, why = self.rank.quorum, self.rank.error
+        quorum = self.rank.quorum
+        why = self.rank.error
         if quorum is None or not why:
             return
         # Other ranks of this group may be in a collective that still works. NCCL does not tell the peers of
@@ -326,7 +328,8 @@ class Quorums:
 
     def take_salvage_wait(self) -> float:
         """Return and reset the seconds spent waiting for a new quorum in the middle of a step."""
-        seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
+        seconds = self._salvage_wait_s
+        self._salvage_wait_s = 0.0
         return seconds
 
     @property
@@ -340,7 +343,8 @@ class Quorums:
         Return whether the quorum has ended. If one rank has seen it end, it has ended for all. `can_salvage`
         says whether this rank could redo the step's all-reduces with a new set of replicas.
         """
-        now, rank = time.monotonic(), self.rank
+        now = time.monotonic()
+        rank = self.rank
         # The status uses the time only to decide whether a leaving replica has waited long enough.
         leaving_clock = now - PREPARE_S if self.departure.peers_prepare else now
         try:
@@ -362,7 +366,8 @@ class Quorums:
 
         If a failure has interrupted a step, `until` is the monotonic time at which to give up on that step.
         """
-        rank, mailbox = self.rank, self.mailbox
+        rank = self.rank
+        mailbox = self.mailbox
         self.connections.allow_meeting()
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
             self.progress.mark(StepPhase.WAITING)
@@ -385,7 +390,9 @@ class Quorums:
             # unreachable host may have become reachable.
             is_outdated = offer is not None or version != rank.version
             if asked is None or is_outdated or (unreached and now - asked >= REPROBE_S):
-                asked, version, unreached = now, rank.version, self._want(offered)
+                asked = now
+                version = rank.version
+                unreached = self._want(offered)
             if self.settings.catch_up and mailbox.waiting.startswith(ev.SPARE):
                 counted_from = now  # This setting promises a spare for as long as the job trains.
             limit = self._quorum_timeout_s
@@ -412,7 +419,8 @@ class Quorums:
             mailbox.check()
 
     def _want(self, offered: int) -> tuple[str, ...]:
-        self._unmet, self._doubted = self._unmet or self._doubted, {}
+        self._unmet = self._unmet or self._doubted
+        self._doubted = {}
         self.unreached = unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
         if unreached:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
@@ -444,7 +452,8 @@ class Quorums:
 
         A joining replica waits here until the running replicas have finished their current step.
         """
-        rank, quorum = self.rank, self.rank.quorum
+        rank = self.rank
+        quorum = self.rank.quorum
         assert quorum is not None, "the rank is in a quorum"
         if can_resume is None:
             self.progress.mark(StepPhase.CONFIGURING)
@@ -462,7 +471,9 @@ class Quorums:
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             rank.met(greetings[len(more) :])
-            self.quorum, self._unmet, self.unreached = quorum, {}, ()
+            self.quorum = quorum
+            self._unmet = {}
+            self.unreached = ()
             self._may_owe = True
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
@@ -473,7 +484,8 @@ class Quorums:
             self.record("configured")
             names = ", ".join(self.members()[:8])
             speaks = self.members()[0] == self.settings.replica_id and not self.settings.group_rank
-            text, level = "quorum %d with %d members: %s (%s)", logging.INFO if speaks else logging.DEBUG
+            text = "quorum %d with %d members: %s (%s)"
+            level = logging.INFO if speaks else logging.DEBUG
             logger.log(level, text, quorum.id, len(quorum.members), names, quorum.reason)
 
     def _adopt_protocol(self, offer: ev.Offer) -> None:
@@ -506,7 +518,8 @@ class Quorums:
 
         These replicas then receive the majority's state. They do not send their own state to any peer.
         """
-        rank, own = self.rank, self.settings.replica_id
+        rank = self.rank
+        own = self.settings.replica_id
         self.progress.mark(StepPhase.HEALING)
         with self.waiting():
             numbers = self.comparer.compare(rank)
@@ -522,7 +535,9 @@ class Quorums:
 
     def _heal(self) -> None:
         """Send the state to the members that are behind, or receive it."""
-        rank, quorum, plan = self.rank, self.rank.quorum, self.rank.plan
+        rank = self.rank
+        quorum = self.rank.quorum
+        plan = self.rank.plan
         assert quorum is not None, "there are members"
         assert plan is not None, "the rendezvous has made a plan"
         self.progress.mark(StepPhase.HEALING)

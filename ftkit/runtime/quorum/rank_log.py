@@ -24,7 +24,9 @@ class RankLog:
     def __init__(
         self, rank: Rank, timeline: Timeline, tell_keeper: Callable[[Note], None], group_rank: int
     ) -> None:
-        self._rank, self._timeline, self._tell_keeper = rank, timeline, tell_keeper
+        self._rank = rank
+        self._timeline = timeline
+        self._tell_keeper = tell_keeper
         self._group_rank = group_rank
         self._has_discarded = False
 
@@ -74,7 +76,9 @@ class RankLog:
 
     def healed(self, plan: Plan, download: Progress, own: Record) -> None:
         """Report the download with which this rank has healed. `own` is its group's record."""
-        kept, seconds, over_group = download.bytes_kept, download.elapsed_s, download.bytes_over_group
+        kept = download.bytes_kept
+        seconds = download.elapsed_s
+        over_group = download.bytes_over_group
         num = download.bytes_done - kept
         shared = sum(source.bytes_received for source in download.sources if source.address in own.transports)
         ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_group": shared}

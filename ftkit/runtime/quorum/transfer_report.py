@@ -30,7 +30,8 @@ class TransferReport:
         bytes that are done and the total number of bytes. When a long transfer ends, `show` is called with
         two zeros.
         """
-        self._what, self._show = what, show
+        self._what = what
+        self._show = show
         self._next_line_s = 2 * LONG_S
         self.last: Progress | None = None
         """The transport's latest report."""
@@ -44,8 +45,10 @@ class TransferReport:
 
     def update(self, progress: Progress) -> None:
         """Record the transport's progress, and log it if a line is due."""
-        self.last, elapsed_s = progress, progress.elapsed_s
-        done, total = progress.bytes_done, progress.bytes_total
+        self.last = progress
+        elapsed_s = progress.elapsed_s
+        done = progress.bytes_done
+        total = progress.bytes_total
         if elapsed_s < LONG_S:
             return
         self._show(done, total)

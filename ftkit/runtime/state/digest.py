@@ -176,8 +176,9 @@ def total(
     found = 0
     with torch.no_grad():
         for parameter, tensor in _replicated(parameters, optimizers, exempt):
-            for part in plain_tensors([tensor]) if counts(parameter, tensor) else ():
-                found += _sum_elements(part)
+            if counts(parameter, tensor):
+                for part in plain_tensors([tensor]):
+                    found += _sum_elements(part)
     return found % WRAP
 
 

@@ -34,7 +34,8 @@ class Hyperparameters:
 
         A tensor on a GPU is read only if `may_wait` is set, because the CPU must wait for its value.
         """
-        self._groups, self._values = [], []
+        self._groups = []
+        self._values = []
         for number, optimizer in enumerate(optimizers):
             keys = _compared(tuple(getattr(optimizer, "defaults", ())))
             for index, group in enumerate(optimizer.param_groups):
@@ -65,9 +66,10 @@ def as_constructed(optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, str
             ("", () if optimizer.state else optimizer.param_groups),
             ("default ", [defaults]),
         ):
-            for key in _compared(tuple(defaults)) if groups else ():
-                values = _plain((group.get(f"initial_{key}", group.get(key)) for group in groups), True)
-                found[f"{kind}{key} of {name}"] = ", ".join(map(str, dict.fromkeys(values)))
+            if groups:
+                for key in _compared(tuple(defaults)):
+                    values = _plain((group.get(f"initial_{key}", group.get(key)) for group in groups), True)
+                    found[f"{kind}{key} of {name}"] = ", ".join(map(str, dict.fromkeys(values)))
     return found
 
 

@@ -40,7 +40,8 @@ class _Hooks:
     """The two hooks around the loading of one layer."""
 
     def before(self, layer: Any, state: Mapping[str, Any], prefix: str, *_: object) -> None:
-        self._state, self._prefix = state, prefix
+        self._state = state
+        self._prefix = prefix
         if f"{prefix}SCB" in state and getattr(getattr(layer, "weight", None), "SCB", ...) is None:
             # An 8-bit layer moves its scales in the first forward pass, but loads them at the old place.
             layer.weight.SCB = layer.state.SCB

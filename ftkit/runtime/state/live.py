@@ -59,7 +59,9 @@ class LiveState:
     def outline(self, saved: object) -> Outline:
         """Do what `note` does, and return the outline of the state."""
         encoded = encode(saved, chunk_bytes=self.transport.chunk_bytes)
-        manifest, blocks, room = encoded.manifest, {}, SMALL_STATE
+        manifest = encoded.manifest
+        blocks = {}
+        room = SMALL_STATE
         self._offer(manifest, encoded.blocks)
         for block, entry in sorted(_first_entries(manifest).items(), key=lambda item: item[1].nbytes_spanned):
             memory = encoded.blocks[block]
@@ -84,11 +86,13 @@ class LiveState:
         """Fill the tensors of `into` from an outline, and return the state. `fetch` fills the large ones."""
         manifest = parse(outline.manifest)
         with closing(Destination(manifest, into)) as destination:
-            present, memories = destination.memories(new=False), destination.memories(new=True)
+            present = destination.memories(new=False)
+            memories = destination.memories(new=True)
             large = {}
             before_write()
             for block, entry in _first_entries(manifest).items():
-                memory, data = memories[block], outline.blocks.get(block)
+                memory = memories[block]
+                data = outline.blocks.get(block)
                 assert memory is not None, "every block has a place"
                 if data is None:
                     large[entry.name] = memory.zero_() if present[block] is None else memory

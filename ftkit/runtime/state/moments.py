@@ -159,7 +159,8 @@ class Moments:
     def reveal(self) -> None:
         """Give each optimizer its state back, unless the script has assigned another one."""
         with _hiding:
-            states, self._states = self._states, {}
+            states = self._states
+            self._states = {}
             for optimizer, state in states.items():
                 vars(optimizer).setdefault("state", state)
                 del vars(optimizer)[_READ]

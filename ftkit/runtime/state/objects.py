@@ -175,11 +175,13 @@ class StateObjects:
     @contextmanager
     def without(self, moments: Moments) -> Iterator[None]:
         """Save and load placeholders instead of these tensors in the block, and do not wait for them."""
-        self._left_out, moments.is_left_out = moments, True
+        self._left_out = moments
+        moments.is_left_out = True
         try:
             yield
         finally:
-            self._left_out, moments.is_left_out = None, False
+            self._left_out = None
+            moments.is_left_out = False
 
     def add(self, objects: Mapping[str, Stateful]) -> None:
         """Add objects under names that are not in use yet."""

@@ -23,7 +23,8 @@ from ftkit.runtime.state.optimizer_state import nested_optimizers
 from ftkit.runtime.state.tree import map_leaves, walk
 from transport.state.tensors import is_ordinary
 
-_CLASS, _TENSOR = "ftkit class", "ftkit tensor"
+_CLASS = "ftkit class"
+_TENSOR = "ftkit tensor"
 _FUNCTION = "ftkit function"
 _NOT_PLAIN = ("__slots__", "__setstate__", "__del__")
 
@@ -117,7 +118,8 @@ def _unpack(
     if not isinstance(value, dict):
         return value
     if _TENSOR in value:
-        tensor, strides = value[_TENSOR], value["strides"]
+        tensor = value[_TENSOR]
+        strides = value["strides"]
         device = gpu if value["is_on_gpu"] and gpu else torch.device("cpu")
         if 0 in strides:  # An expanded tensor cannot be written to.
             return tensor.to(device, copy=True)

@@ -236,14 +236,15 @@ def load_optimizer_state(
     for parameter, i in zip(order, ids, strict=True):
         given = states.get(i, {})
         loaded = optimizer.state.get(parameter, {})
-        for key, value in given.items() if isinstance(given, dict) else ():
-            mine = loaded.get(key)
-            if (
-                isinstance(value, torch.Tensor)
-                and isinstance(mine, torch.Tensor)
-                and mine.dtype != value.dtype
-            ):
-                loaded[key] = value.to(device=mine.device)
+        if isinstance(given, dict):
+            for key, value in given.items():
+                mine = loaded.get(key)
+                if (
+                    isinstance(value, torch.Tensor)
+                    and isinstance(mine, torch.Tensor)
+                    and mine.dtype != value.dtype
+                ):
+                    loaded[key] = value.to(device=mine.device)
 
 
 def _take_moments(
@@ -254,19 +255,21 @@ def _take_moments(
     Return each with its parameter, its key, and the optimizer's own tensor if that can hold it.
     """
     found = []
-    for parameter, i in places if hasattr(optimizer, "get_state_buffer") else ():
-        entries = states.get(i, {})
-        nested = {key: dict(value) for key, value in entries.items() if isinstance(value, dict)}
-        entries.update(
-            nested
-        )  # Newer releases keep the moments in a nested dict, which belongs to the caller.
-        for holder, key in product((entries, *nested.values()), _MOMENTS):
-            if key in holder:
-                value, own = holder.pop(key), optimizer.state.get(parameter, {}).get(key)
-                fits = own is not None and (own.shape, own.dtype) == (value.shape, value.dtype)
-                # Paged memory is never freed, so it is used again.
-                is_kept = fits and (own.data_ptr() == value.data_ptr() or getattr(own, "is_paged", False))
-                found.append((parameter, key, value, own if is_kept else None))
+    if hasattr(optimizer, "get_state_buffer"):
+        for parameter, i in places:
+            entries = states.get(i, {})
+            nested = {key: dict(value) for key, value in entries.items() if isinstance(value, dict)}
+            entries.update(
+                nested
+            )  # Newer releases keep the moments in a nested dict, which belongs to the caller.
+            for holder, key in product((entries, *nested.values()), _MOMENTS):
+                if key in holder:
+                    value = holder.pop(key)
+                    own = optimizer.state.get(parameter, {}).get(key)
+                    fits = own is not None and (own.shape, own.dtype) == (value.shape, value.dtype)
+                    # Paged memory is never freed, so it is used again.
+                    is_kept = fits and (own.data_ptr() == value.data_ptr() or getattr(own, "is_paged", False))
+                    found.append((parameter, key, value, own if is_kept else None))
     return found
 
 

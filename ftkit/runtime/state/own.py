@@ -60,7 +60,8 @@ def _copied_entries(registry: StateRegistry, state: Mapping[str, Any]) -> list[P
     trained_apart = _memories([tensors for tensors in registry.with_optimizer_state() if tensors[0] in free])
     common = [*registry.trained(), *registry.optimized()]
     common += [buffer for model in registry.wrapped_models for buffer in model.buffers()]
-    memories, patterns = _memories(common), _patterns(registry.declared_parameters())
+    memories = _memories(common)
+    patterns = _patterns(registry.declared_parameters())
 
     def is_copied(value: object) -> bool:
         if _memories(value) & trained_apart:

@@ -36,7 +36,8 @@ class Region:
     @classmethod
     def of(cls, memory: torch.Tensor) -> Region:
         """Return a weak reference to the memory of a flat uint8 tensor."""
-        storage, offset = weakref.ref(memory.untyped_storage()), int(memory.storage_offset())
+        storage = weakref.ref(memory.untyped_storage())
+        offset = int(memory.storage_offset())
         return cls(storage, memory.device, offset, memory.data_ptr(), len(memory))
 
     def _storage(self) -> torch.UntypedStorage | None:
@@ -83,7 +84,8 @@ class Region:
             return
         buffer = np.empty(min(PIECE, high - low), np.uint8)  # A bytearray would be zeroed under the GIL.
         for at in range(low, high, PIECE):
-            piece, done = buffer[: high - at], 0
+            piece = buffer[: high - at]
+            done = 0
             if memory is not None:
                 done = _read_own(self.address + at, piece.data)
             if done < len(piece) and self.exists:

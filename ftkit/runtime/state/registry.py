@@ -241,8 +241,9 @@ class StateRegistry:
         """Return the training state as a dict of its parts, sorted by name. Tensors are not copied."""
         for settle in self.before_save:
             settle()
-        for model in () if self.beside_training else self._models.values():
-            reshard(model)
+        if not self.beside_training:
+            for model in self._models.values():
+                reshard(model)
         for optimizer in self._optimizers:
             if self._create_state and not optimizer.state:
                 # torch's `get_state_dict` would create the state by running a step. Adam counts that step,
@@ -436,14 +437,16 @@ class StateRegistry:
 
     @contextmanager
     def _calling(self, edits: list[str] | None = None, contexts: Iterable[Context] = ()) -> Iterator[None]:
-        self.in_callback, self.edits = True, edits
+        self.in_callback = True
+        self.edits = edits
         try:
             with ExitStack() as stack:
                 for context in contexts:
                     stack.enter_context(context())
                 yield
         finally:
-            self.in_callback, self.edits = False, None
+            self.in_callback = False
+            self.edits = None
 
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_sharding: bool = False, sent: str = ""

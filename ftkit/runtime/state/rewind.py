@@ -40,7 +40,8 @@ class Rewind:
         self, save: Callable[[], dict[str, object]], trained: Callable[[], Iterable[torch.Tensor]]
     ) -> None:
         """`save` returns the parts of the state that the script may change."""
-        self._save, self._trained = save, trained
+        self._save = save
+        self._trained = trained
         self._changing: set[object] = set()
         """The places of the large tensors that earlier tails have changed."""
         self.clear()

@@ -71,7 +71,8 @@ class Training:
     @property
     def folder(self) -> str:
         """The subdirectory of a `checkpoint_dir` that all trainings of the script share."""
-        own, trials = (*self._key, self._trial_name), (*self._key, "")
+        own = (*self._key, self._trial_name)
+        trials = (*self._key, "")
         # A restarted study leaves out its finished trials, so they do not count for any other training.
         number = _counts[own] if self.is_trial else self.index - _counts[trials]
         return "/".join(filter(None, [self._trial_name, f"training-{number + 1}" if number else ""]))

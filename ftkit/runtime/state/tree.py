@@ -18,8 +18,9 @@ def walk(state: object) -> Iterator[object]:
     yield state
     if isinstance(state, Mapping):
         state = [state[key] for key in sorted(state, key=str)]
-    for item in state if isinstance(state, (list, tuple)) else ():
-        yield from (item,) if type(item) in _LEAVES else walk(item)
+    if isinstance(state, (list, tuple)):
+        for item in state:
+            yield from (item,) if type(item) in _LEAVES else walk(item)
 
 
 def tensors_in(state: object) -> Iterator[torch.Tensor]:

@@ -55,7 +55,8 @@ class FeatureBallot:
         """Return each feature with its part of the results of both exchanges."""
         if across == self.across and within == self._within:  # In most steps, all ranks send the same.
             return self._parts.items()
-        first, second = iter(across), iter(within)
+        first = iter(across)
+        second = iter(within)
         found = []
         for feature, part in self._parts.items():
             job = _take(second, part.job)

@@ -49,8 +49,9 @@ def combine(step: TrainingStep, tensor: torch.Tensor, operation: Combine) -> Col
     def gather(votes: BallotBox, own: torch.Tensor) -> torch.Tensor:
         _compare(votes, own)
         total = own.to("cpu", copy=True).view(-1)
-        for part in votes.all_gather(total.view(torch.uint8).numpy().tobytes()) if own.numel() else ():
-            total = operation(total, torch.frombuffer(bytearray(part), dtype=own.dtype))
+        if own.numel():
+            for part in votes.all_gather(total.view(torch.uint8).numpy().tobytes()):
+                total = operation(total, torch.frombuffer(bytearray(part), dtype=own.dtype))
         return total.view(own.shape)
 
     return _finished(step, tensor, gather)

@@ -38,7 +38,8 @@ class Channel:
 
     def __init__(self, step: TrainingStep, survivors: Survivors) -> None:
         self._survivors = survivors
-        self._step, self._connections = step, step.quorums.connections
+        self._step = step
+        self._connections = step.quorums.connections
 
     def _ask(
         self,
@@ -51,7 +52,8 @@ class Channel:
         """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
         if not self._step.rank.role.may_decide:  # The peers make no such call now.
             return None
-        step, group = self._step, self._connections.group_votes
+        step = self._step
+        group = self._connections.group_votes
         has_copies = self._connections.copies > 1
         limit = None if step.started else step.quorums.settings.heal_timeout
         if step.started or step.committing or not (by_all_ranks or has_copies or group is None):

@@ -334,7 +334,8 @@ class Collectives:
 
         A callback on a thread of the communication backend delivers the result.
         """
-        work, generation = call.work, self._generation
+        work = call.work
+        generation = self._generation
         if work is None or _is_ordered(call):
             self.collect([call])
             return
@@ -444,7 +445,8 @@ class Collectives:
     def fail(self) -> None:
         """Mark the step as failed, and release all waiters."""
         with self.lock:
-            self.failed, self.paused = True, False
+            self.failed = True
+            self.paused = False
             self._generation += 1
             self._hand_out(self._calls)
 
@@ -491,7 +493,8 @@ class Collectives:
         try:
             if not self._admits(newest):
                 return
-            admitted, self._waiting = self._waiting, []
+            admitted = self._waiting
+            self._waiting = []
             for call in admitted:
                 self.moved_at = time.monotonic()  # The watchdog must not see a started call with an old time.
                 call.started = True

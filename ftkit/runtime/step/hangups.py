@@ -33,7 +33,9 @@ class Hangups:
 
     def look(self, *, has_hangup: bool) -> None:
         """Probe a peer that has hung up, and abort if it is dead. The watchdog calls this regularly."""
-        rank, connections, settings = self._step.rank, self._quorums.connections, self._quorums.settings
+        rank = self._step.rank
+        connections = self._quorums.connections
+        settings = self._quorums.settings
         quorum = rank.quorum
         if quorum is None or rank.error or rank.phase is not Phase.COMPUTING or self._step.in_background:
             return

@@ -63,7 +63,9 @@ class Partitions:
 
     def look(self) -> str | None:
         """Start the probes that are due. Return a reason to abort if a host is silent, or else None."""
-        quorums, quorum, now = self._quorums, self._step.rank.quorum, time.monotonic()
+        quorums = self._quorums
+        quorum = self._step.rank.quorum
+        now = time.monotonic()
         offer = None if quorum is None else quorums.offers.get(quorum.id)
         if offer is None or self._step.rank.error:
             return None
@@ -73,7 +75,8 @@ class Partitions:
             self._idle_at = now
             quorums.doubt_network({})
             return None
-        own, since = quorums.settings.replica_id, max(since, self._idle_at)
+        own = quorums.settings.replica_id
+        since = max(since, self._idle_at)
         addresses = {name: record.rendezvous for name, record in offer.records.items() if name != own}
         names = self._probed(offer.quorum)
         self._start_due([addresses[name] for name in names], since, now)

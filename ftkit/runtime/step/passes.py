@@ -274,7 +274,8 @@ class Passes:
         self.is_muted = mutes and self._real_batch_at < self.num_begun
         self.num_batches += 1
         self.has_lanes = mutes
-        self.more_follow, self.stands_in = not is_last, stands_in
+        self.more_follow = not is_last
+        self.stands_in = stands_in
         if mutes:
             self._fillers.append(stands_in)
 

@@ -57,7 +57,8 @@ class PlannedBatch:
     @contextmanager
     def allowing_collectives(self) -> Iterator[None]:
         """Let an adapter share metrics within a rank's own part, of which each rank has exactly one."""
-        before, self.in_part = self.in_part, False
+        before = self.in_part
+        self.in_part = False
         try:
             yield
         finally:

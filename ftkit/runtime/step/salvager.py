@@ -92,7 +92,9 @@ class Salvager:
 
     def _save(self) -> None:
         """Try to redo the step's all-reduces in a new quorum. Retry if more replicas die meanwhile."""
-        quorums, collectives, rank = self._quorums, self._collectives, self._quorums.rank
+        quorums = self._quorums
+        collectives = self._collectives
+        rank = self._quorums.rank
         with quorums.driving:
             while rank.error or rank.resumes:
                 if rank.resumes:  # The group's ranks have already agreed to resume.

@@ -77,8 +77,10 @@ class SizeCheck(Feature):
         return not self._predictor.unconfirmed
 
     def _compare(self, call: Collective) -> None:
-        rank, votes = self._quorums.rank, self._quorums.connections.votes
-        own, size = self._predictor.unconfirmed, call.tensor.numel()
+        rank = self._quorums.rank
+        votes = self._quorums.connections.votes
+        own = self._predictor.unconfirmed
+        size = call.tensor.numel()
         votes.reduced = call.owner.num_started
         try:
             highest, lowest, largest, smallest = votes.highest([own, -own, size, -size])

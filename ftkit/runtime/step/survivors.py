@@ -19,7 +19,9 @@ class Survivors:
 
     def __init__(self, step: TrainingStep, is_tail_repeated: Callable[[], bool]) -> None:
         """`is_tail_repeated` returns whether a replica that healed now would run this tail from its start."""
-        self._step, self._rank, self._questions = step, step.rank, step.questions
+        self._step = step
+        self._rank = step.rank
+        self._questions = step.questions
         self._is_tail_repeated = is_tail_repeated
 
     def ask(self, question: Callable[[BallotBox], T]) -> T | None:
@@ -60,7 +62,8 @@ class Survivors:
 
         Their next collective between steps is the first one of the epoch's tail, if no step comes before it.
         """
-        plan, quorum = self._rank.plan, self._step.quorums.quorum
+        plan = self._rank.plan
+        quorum = self._step.quorums.quorum
         if plan is None or quorum is None or plan.heals:
             return False
         steps = {entry.version.step for entry in quorum.members if entry.replica_id in plan.healing}

@@ -168,7 +168,8 @@ class TrainingStep:
         """
         if self._connections.group_votes is None:
             return True
-        collectives, rank = self.collectives, self.rank
+        collectives = self.collectives
+        rank = self.rank
         with self.quorums.driving:
             if not current() or rank.phase is not Phase.COMPUTING or rank.resumes or collectives.failed:
                 return False
@@ -264,14 +265,16 @@ class TrainingStep:
             return False
         self.collectives.begin()
         assert self.quorums.quorum is not None, "it has been joined"
-        previous_weight, previous_members = self._weight, self.begun_by
+        previous_weight = self._weight
+        previous_members = self.begun_by
         self.passes.begin()
         self.drops = Drops(self.passes)
         self.begun_by = self.takers = self.quorums.members()
         self._features.call(Feature.on_begin)
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
-        self._bound, self._given_weight = False, None
+        self._bound = False
+        self._given_weight = None
         # The same members may finish their iteration in a new quorum.
         self._previous_weight = previous_weight if self.begun_by == previous_members else None
         self.questions.begin_step()
@@ -290,7 +293,8 @@ class TrainingStep:
             if self._connections.is_postponed and self.communicates():
                 self.collectives.pause()
             self._computing = True
-        before, self._begun_in = self._begun_in, begun_in
+        before = self._begun_in
+        self._begun_in = begun_in
         self._progress.mark(StepPhase.COMPUTE)
         if self.rank.error:  # The quorum has failed just now.
             self._salvager.wake()
@@ -445,7 +449,9 @@ class TrainingStep:
         self.passes.planned.refuse_in_part("a collective")
         self.questions.attempt()
         self._salvager.wait_idle()
-        before, self._bound = self._bound, True  # If it fails, some members may have the answer.
+        # If it fails, some members may have the answer.
+        before = self._bound
+        self._bound = True
         self._salvager.wait_idle()  # The salvager may have started just before.
         if self.owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
             return None
@@ -586,7 +592,8 @@ class TrainingStep:
         A vote is a list of integers, and the lists are all-reduced with MAX. The result has two parts: the
         integers that decide the step, and those of the features. The first is None if the exchange fails.
         """
-        rank, fence = self.rank, self.quorums.fence()
+        rank = self.rank
+        fence = self.quorums.fence()
         try:
             compares = rank.compares(finite=self.collectives.finite)
             digest = self.quorums.comparer.digest(ballot.covered) if compares else 0

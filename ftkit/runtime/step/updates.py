@@ -210,4 +210,6 @@ class Updates:
         """Stop reusing the result of the last commit vote. The next `optimizer.step()` runs a new vote."""
         for wrapper in self._expected:
             self._shares.setdefault(wrapper, False)
-        self._is_open, self._stepped, self._expected = False, [], []
+        self._is_open = False
+        self._stepped = []
+        self._expected = []

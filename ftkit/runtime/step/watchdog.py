@@ -82,7 +82,8 @@ class Watchdog:
 
     def _sleep(self) -> bool:
         """Wait until there may be something to do. Return False if the thread must end."""
-        step, votes = self._step, self._step.quorums.connections.votes
+        step = self._step
+        votes = self._step.quorums.connections.votes
         is_leaving = step.signalled or step.has_notice or step.rank.leaving
         is_changing = step.rank.error or self._has_hangup or not votes.configured
         if self._suspects()[0]:
@@ -116,7 +117,8 @@ class Watchdog:
         It is not enough that a step has begun, because a script may call `zero_grad()` before it evaluates.
         An update counts only inside `ftkit.Optimizer`, because other scripts need not report its end.
         """
-        step, passes = self._step, self._step.passes
+        step = self._step
+        passes = self._step.passes
         if passes.updates.is_voting:
             return True
         if step.committing:
@@ -182,8 +184,10 @@ class Watchdog:
         For example, one replica waits for gradients while another is already ending its step. This happens
         when the script takes different code paths on different replicas.
         """
-        reductions, connections = self._step.collectives, self._step.quorums.connections
-        votes, since = connections.votes, connections.votes.waiting_since()
+        reductions = self._step.collectives
+        connections = self._step.quorums.connections
+        votes = connections.votes
+        since = connections.votes.waiting_since()
         if since is not None and time.monotonic() - since > PARTED_S:
             votes.say_waiting()
             parted = connections.is_missed_before()

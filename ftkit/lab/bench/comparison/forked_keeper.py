@@ -32,7 +32,8 @@ class ForkedKeeper:
     """A keeper with the part of `Popen` that the manager uses. Create it before any thread or socket."""
 
     def __init__(self, delay_s: float) -> None:
-        request, reply = os.pipe(), os.pipe()
+        request = os.pipe()
+        reply = os.pipe()
         self.stdin = os.fdopen(request[1], "wb")
         self.stdout = os.fdopen(reply[0], "rb")
         self._process = ForkProcess(target=self._run, args=(request[0], reply[1], delay_s))

@@ -64,14 +64,17 @@ class GroupJob(Job):
     def _wait_for_file(self, pattern: str) -> None:
         """Wait until a host creates a file, or for some steps, because a resume may read from storage."""
         find = partial(glob, f"*/snapshots/*/*/{pattern}", root_dir=self.journal.parent)
-        before, enough = set(find()), len(self.commits()) + PATIENCE_STEPS * self.size
+        before = set(find())
+        enough = len(self.commits()) + PATIENCE_STEPS * self.size
         self.wait(lambda: bool(set(find()) - before) or len(self.commits()) > enough, "a snapshot", 0.01)
 
     def disturb(self, count: int, seed: int, progress: Progress) -> None:
         """Kill random ranks and hosts within a step, a snapshot, or the resume after the previous kill."""
-        dice, moment = random.Random(seed), "step"
+        dice = random.Random(seed)
+        moment = "step"
         for number in range(1, count + 1):
-            host, is_host = self._host_of(dice.randrange(self.size)), dice.random() < 0.5
+            host = self._host_of(dice.randrange(self.size))
+            is_host = dice.random() < 0.5
             self._kill(host, is_host)
             progress(
                 f"random fault {number}: the {'host' if is_host else 'rank'} {host.folder.name}, {moment}"

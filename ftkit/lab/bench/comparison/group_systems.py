@@ -35,11 +35,14 @@ def describe(
     name: str, schedule: Schedule, port: int, workload: Row, machines: SwitchedMachines
 ) -> systems.System:
     """Return how to run the system `name`, which is one of `NAMES`."""
-    system, period_s, mib = name.partition("-")[0], workload["period_ms"] / 1e3, workload["state_mib"]
+    system = name.partition("-")[0]
+    period_s = workload["period_ms"] / 1e3
+    mib = workload["state_mib"]
     write_s = mib / NODES / (workload["storage_mib_s"] or FAST_MIB_PER_S)
     best_s = math.sqrt(2 * STALL_S_PER_MIB[system] * mib * schedule.every_s)
     every = max(round(best_s / period_s), math.ceil(write_s / period_s) + 1)
-    server, lag_s = f"{machines.address(HOSTS[0])}:{port}", write_s + (every + 1) * period_s
+    server = f"{machines.address(HOSTS[0])}:{port}"
+    lag_s = write_s + (every + 1) * period_s
     if system == "torchrun":
         flags = [*systems.AGENT, *systems.FORKING, "--rdzv-backend=c10d", f"--rdzv-conf={systems.WAITING}"]
         agent = systems.agent(

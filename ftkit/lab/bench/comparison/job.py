@@ -50,7 +50,8 @@ class Host:
 
     def __init__(self, folder: Path, argv: Sequence[str]) -> None:
         folder.mkdir()
-        self.folder, self.argv = folder, argv
+        self.folder = folder
+        self.argv = argv
         self.start()
 
     def start(self) -> None:
@@ -97,7 +98,8 @@ class Job:
         self._settle()
         time.sleep(self.system.first_save_s)
         progress(f"training without faults for {undisturbed_s:g} s")
-        since, killed_at = time.monotonic(), []
+        since = time.monotonic()
+        killed_at = []
         time.sleep(undisturbed_s + self.system.cycle_s)  # The first kill may undo the last cycle.
         for number, planned in enumerate(schedule.kills, 1):
             time.sleep((number > 1) * self.system.lag_s + planned.phase * self.system.cycle_s)
@@ -219,7 +221,8 @@ def started(
             stack.callback(host.end)
             return host
 
-        journal, coordinator = folder / "journal.jsonl", None
+        journal = folder / "journal.jsonl"
+        coordinator = None
         journal.touch()
         if system.coordinator is None:
             stack.enter_context(EtcdServer(data_dir=folder / "etcd", client_port=port))

@@ -104,7 +104,8 @@ class Recording:
 
 def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list[Row]]:
     """Return the results of a replay, and those of each period. Losses are in seconds of one machine."""
-    steps, calm_s = useful(recording.commits), _calm_steps_s(recording)
+    steps = useful(recording.commits)
+    calm_s = _calm_steps_s(recording)
     usual_s = {size: statistics.fmean(times) for size, times in calm_s.items()}
     lost = [dict.fromkeys(CAUSES, 0.0) | {"floor": p.num_starting * p.seconds} for p in periods]
     for at, cause, seconds in (
@@ -125,7 +126,8 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
             for period, own in zip(periods, lost, strict=True)
         )
 
-    overhead_s, most = overhead_with(usual_s), max(usual_s)
+    overhead_s = overhead_with(usual_s)
+    most = max(usual_s)
     errors_s = [
         overhead_with(usual_s | {size: usual_s[size] + error_s}) - overhead_s
         for size, error_s in _errors_s(calm_s).items()
@@ -202,7 +204,8 @@ def _lost_in_steps(
         steps = [*steps, Commit(monotonic=last, step=0, batches=0)]
     calm = recording.calm_steps(steps)
     for before, step in itertools.pairwise(steps):
-        since, until = before.monotonic, step.monotonic
+        since = before.monotonic
+        until = step.monotonic
         usual_s = _usual_s(usual_steps_s, len(step.nodes))
         if until <= first or calm.get(step, math.inf) < STALL * usual_s:
             continue
@@ -213,11 +216,13 @@ def _lost_in_steps(
             parts = _explained_s(node, nearby, *window, is_used=node in step.nodes)
             rest = "regrouping"
             if life.noticed_at < until and node not in step.nodes:
-                parts, rest = {}, "notices"
+                parts = {}
+                rest = "notices"
             elif life.ended_at < until and node in before.nodes - step.nodes:
                 rest = "repeated_work"  # Another node computes its last batch again.
             elif node not in before.nodes | step.nodes:
-                parts, rest = {cause: parts[cause] for cause in ("setup", "transfer")}, "joiners_wait"
+                parts = {cause: parts[cause] for cause in ("setup", "transfer")}
+                rest = "joiners_wait"
             for cause, seconds in parts.items():
                 share_s = max(0.0, min(seconds, lost_s))
                 lost_s -= share_s

@@ -63,7 +63,8 @@ def train(
 def saving(calm: Sequence[Commit], every_steps: int) -> Row:
     """Return what the saves cost while nothing fails: the excess of the mean step over the median."""
     steps_s = [after.monotonic - before.monotonic for before, after in pairwise(useful(calm))]
-    mean_s, usual_s = statistics.fmean(steps_s), statistics.median(steps_s)
+    mean_s = statistics.fmean(steps_s)
+    usual_s = statistics.median(steps_s)
     return {
         "step_ms": round(1e3 * usual_s),
         "stall_s": round((mean_s - usual_s) * every_steps, 3),

@@ -11,8 +11,12 @@ from ftkit.lab.bench.comparison import losses
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.trace import Period, available_s, floor_s
 
-WIDTH, HEIGHT = 880, 340
-LEFT, RIGHT, TOP, FLOOR = 60, 600, 56, 306
+WIDTH = 880
+HEIGHT = 340
+LEFT = 60
+RIGHT = 600
+TOP = 56
+FLOOR = 306
 LABEL_HEIGHT = 36
 MOST_LINES = 20
 """With more kills than this, each gets a short mark, because lines would hide the curves."""
@@ -69,7 +73,8 @@ def trace_as_svg(curves: Sequence[Curve], periods: Sequence[Period]) -> str:
     """Return the SVG chart of a replay. Each mark above it is a preemption."""
     times = [0.0, *itertools.accumulate(period.seconds for period in periods)]
     marks = [at_s for at_s, period in zip(times, periods, strict=False) if period.lost]
-    title, legend = "Machine time lost to preemptions and joins", "trains {:.2f}% of the machine time"
+    title = "Machine time lost to preemptions and joins"
+    legend = "trains {:.2f}% of the machine time"
     starts = [{"seconds": period.seconds, "lost_s": floor_s([period])} for period in periods]
     lost_s = losses.curve(starts, len(curves[0].lost_s) - 1)
     floor = Curve(system="floor", label="floor: only the start of new nodes", lost_s=lost_s)
@@ -109,7 +114,8 @@ def _chart(
             parts.append(f'<text x="{x(at_s)}" y="{TOP - 13}" text-anchor="middle">kill</text>')
     label_y = FLOOR + LABEL_HEIGHT + 0.0
     for curve in sorted(curves, key=lambda curve: curve.lost_s[-1]):
-        colour, end = COLOURS[curve.system], curve.lost_s[-1]
+        colour = COLOURS[curve.system]
+        end = curve.lost_s[-1]
         gap_s = length_s / (len(curve.lost_s) - 1)
         points = " ".join(f"{x(n * gap_s)},{y(lost)}" for n, lost in enumerate(curve.lost_s))
         label_y = max(TOP - 20, min(y(end), label_y - LABEL_HEIGHT))  # Labels must not overlap.

@@ -56,7 +56,8 @@ class TraceReplay:
         self, periods: Sequence[Period], undisturbed_s: float, seed: int, progress: Progress
     ) -> Recording:
         """Replay all periods, with `undisturbed_s` for each number of nodes, and return their logs."""
-        edges, dice = self._recording.edges, random.Random(seed)
+        edges = self._recording.edges
+        dice = random.Random(seed)
         self._start(periods[0].nodes)
         self._job.wait(partial(self._has_recovered, math.inf), "all nodes to train together")
         edges.append(time.monotonic())
@@ -82,7 +83,8 @@ class TraceReplay:
         rests = self._recording.rests.setdefault(len(self._pids), [])
         missing_s = max(0.0, undisturbed_s - sum(rest.seconds for rest in rests))
         rest_s = missing_s + self._system.lag_s + dice.random() * self._system.cycle_s
-        since, used_s = time.monotonic(), cpu_s(self._pids.values())
+        since = time.monotonic()
+        used_s = cpu_s(self._pids.values())
         time.sleep(max(0.0, min(rest_s, end - since)))
         rests.append(QuietTime(seconds=time.monotonic() - since, cpu_s=cpu_s(self._pids.values()) - used_s))
 
@@ -105,7 +107,8 @@ class TraceReplay:
 
     def _give_notice(self, nodes: Collection[Node]) -> None:
         """Send SIGTERM to the trainers, and wait until they have exited or the notice is over."""
-        pids, now = [self._pids[node] for node in nodes], time.monotonic()
+        pids = [self._pids[node] for node in nodes]
+        now = time.monotonic()
         signal_all(pids, signal.SIGTERM)
         for node in nodes:
             life = self._recording.lives[node.number]

@@ -20,7 +20,9 @@ BURST_S = 0.05
 
 def limit(bytes_per_s: float, waited: Callable[[float], None]) -> None:
     """Slow down all later reads into buffers. `waited` is called after each delay with the time it began."""
-    read, lock, free_at = socket.socket.recv_into, threading.Lock(), 0.0
+    read = socket.socket.recv_into
+    lock = threading.Lock()
+    free_at = 0.0
 
     def recv_into(sock: socket.socket, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
         nonlocal free_at
@@ -37,4 +39,5 @@ def limit(bytes_per_s: float, waited: Callable[[float], None]) -> None:
         return recv_into(sock, next(filter(len, buffers)), 0, flags), [], 0, None
 
     patched: Any = socket.socket
-    patched.recv_into, patched.recvmsg_into = recv_into, recvmsg_into
+    patched.recv_into = recv_into
+    patched.recvmsg_into = recvmsg_into

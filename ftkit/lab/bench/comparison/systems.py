@@ -149,7 +149,9 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
         "join_timeout_ms": max(200, round(2e3 * period_s)),
     }
     if variant == "default":
-        lighthouse, times, restarts = LIGHTHOUSE, {}, (RESTARTS,)
+        lighthouse = LIGHTHOUSE
+        times = {}
+        restarts = (RESTARTS,)
 
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]

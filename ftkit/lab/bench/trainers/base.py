@@ -49,7 +49,8 @@ LOOK_S = 0.05
 
 def read_flags() -> Any:
     """Return the flags on the command line as attributes, and this process's place in the job."""
-    rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    rank = int(os.environ.get("RANK", "0"))
+    ranks = int(os.environ.get("WORLD_SIZE", "1"))
     number = int(os.environ.get("FTKIT_REPLICA_INDEX", "0")) * ranks + rank
     flags = {**DEFAULTS, "rank": rank, "ranks": ranks, "number": number, **json.loads(sys.argv[1])}
     return SimpleNamespace(**flags | {"journal": Path(flags["journal"])})

@@ -35,7 +35,8 @@ class FtkitSaves(WithFtkit):
         took: dict[int, float] = {}
         during: list[range] = []
         done: list[float] = []
-        directory, quiet = Path(str(self.manager.settings.checkpoint_dir)), 0
+        directory = Path(str(self.manager.settings.checkpoint_dir))
+        quiet = 0
         while len(during) < reps:
             quiet += 1
             if quiet == QUIET_STEPS and self.flags.number == 0:

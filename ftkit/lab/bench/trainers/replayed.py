@@ -102,7 +102,8 @@ class Torchrun(WithTorchrun):
 def main() -> None:
     """Train. A node's later processes first wait for `restart_s`, which stands for their imports."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # An agent's handler cannot end a blocked collective.
-    flags, began_at = read_flags(), time.monotonic()
+    flags = read_flags()
+    began_at = time.monotonic()
     started = flags.journal.with_name(f"{flags.node}.started")
     if started.exists():
         time.sleep(flags.restart_s)

@@ -26,7 +26,8 @@ class TorchSaves(Trainer):
         The methods take turns, `reps` times each. Only one runs at a time, so it can use all CPU cores.
         """
         torch.set_num_threads(len(os.sched_getaffinity(0)))
-        state, folder = self.work.tensors(), Path(parent, "torch")
+        state = self.work.tensors()
+        folder = Path(parent, "torch")
         api: Any = dcp
         methods: dict[str, Callable[[], Any]] = {
             "torch.save": lambda: torch.save(state, folder / "state.pt"),
@@ -44,7 +45,8 @@ class TorchSaves(Trainer):
             for path in folder.iterdir():
                 with path.open("rb") as file:
                     os.fsync(file.fileno())
-            saved, began = watch.read(), time.perf_counter()
+            saved = watch.read()
+            began = time.perf_counter()
             del pending
             if name == "torch.save":
                 torch.load(folder / "state.pt")

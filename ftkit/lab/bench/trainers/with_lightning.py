@@ -29,7 +29,8 @@ class _Place(LightningEnvironment):  # type: ignore[misc]  # mypy cannot see Lig
 
     def __init__(self, rank: int, port: int) -> None:
         super().__init__()
-        self._node, self._main_port = rank, port
+        self._node = rank
+        self._main_port = port
 
     def node_rank(self) -> int:
         return self._node
@@ -60,7 +61,8 @@ class _Model(lightning.LightningModule):  # type: ignore[misc]  # as above
 def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
     """Fit the model, and return the median wall-clock time and mean CPU time per step, in milliseconds."""
     steps += WARM
-    inputs, targets = torch.rand(32 * groups * steps, 64), torch.rand(32 * groups * steps, 1)
+    inputs = torch.rand(32 * groups * steps, 64)
+    targets = torch.rand(32 * groups * steps, 1)
     data = torch.utils.data.TensorDataset(inputs, targets)
     trainer = lightning.Trainer(
         strategy=strategy,

@@ -11,7 +11,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from ftkit.lab.bench.workloads.base import Workload
 
-WIDTH, TOTAL_RANK = 288, 256
+WIDTH = 288
+TOTAL_RANK = 256
 """The model's hidden size, and the sum of the LoRA ranks of all layers.
 
 With these values, the trainable weights and their Adam state together take 1.8 MB.
@@ -30,7 +31,8 @@ class Adapted(nn.Module):
         base = torch.empty(max(WIDTH, nbytes // (4 * WIDTH)), WIDTH)
         base[:] = torch.rand(WIDTH) / WIDTH * is_loaded
         self.base = nn.Parameter(base, requires_grad=False)
-        self.down, self.up = nn.Linear(WIDTH, rank, bias=False), nn.Linear(rank, WIDTH, bias=False)
+        self.down = nn.Linear(WIDTH, rank, bias=False)
+        self.up = nn.Linear(rank, WIDTH, bias=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Apply the layer."""
@@ -60,7 +62,8 @@ class SleepingModel(nn.Module):
     def __init__(self, flags: Any, *, is_loaded: bool) -> None:
         super().__init__()
         count = flags.layers
-        nbytes, rank = flags.frozen_mib * 2**20 // count, max(1, TOTAL_RANK // count)
+        nbytes = flags.frozen_mib * 2**20 // count
+        rank = max(1, TOTAL_RANK // count)
         adapted = count if flags.frozen_mib or not flags.trained_mib else 0
         self.adapted = nn.ModuleList(Adapted(nbytes, rank, is_loaded=is_loaded) for _ in range(adapted))
         # The weights are a quarter of the trained state. The rest is Adam's two moments and the EMA.

@@ -128,7 +128,8 @@ def _touched(updates: Iterable[Update]) -> dict[str, str]:
 
 def _abandoned_logs(base: PortRun, run: PortRun) -> Iterator[Finding]:
     """Check that the survivor has continued each log of the first writer, or has begun a similar one."""
-    usual, survivor = base.with_end(0), run.with_end(base.plan.ranks)
+    usual = base.with_end(0)
+    survivor = run.with_end(base.plan.ranks)
     # A name that is not alike in the two runs is random, as that of a temporary file is.
     left = _touched(run.of_process(0)).keys() - _touched(survivor[1:]).keys()
     pairs = [(usual[-1], survivor[-1])]

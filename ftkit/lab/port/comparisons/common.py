@@ -104,7 +104,8 @@ def shared_samples(base: PortRun) -> Iterator[Finding]:
 
 def equal_streams(run: PortRun, *, are_equal: bool = True) -> set[str]:
     """Return the generators from which many steps draw, and that are equal on two replicas, or differ."""
-    first, second = run.of_process(0), run.of_process(run.plan.ranks)
+    first = run.of_process(0)
+    second = run.of_process(run.plan.ranks)
     # The check's own seeds soon hide the script's.
     return {
         name
@@ -122,7 +123,8 @@ def walk(
     for _, keys in groupby(sorted(base.updates), lambda key: key[0]):
         pairs = []
         for key in keys:
-            usual, update = base.updates[key], run.updates.get(key)
+            usual = base.updates[key]
+            update = run.updates.get(key)
             is_early = update is not None and update.step < run.plan.fault_step
             for other in (repeated.updates.get(key), update if is_early else None):
                 noise.add(values_of(usual), values_of(other or usual))

@@ -11,7 +11,8 @@ from ftkit.lab.port.findings import listed
 from ftkit.lab.port.noise import error
 from ftkit.lab.port.records import PortRun, Update
 
-_STEADY, _CHANGED = 1e-4, 1e-3
+_STEADY = 1e-4
+_CHANGED = 1e-3
 """The relative differences up to which a variable repeats without a fault, and from which it has changed."""
 
 
@@ -40,7 +41,8 @@ class LostVariables(NamedTuple):
 
 def lost_variables(base: PortRun, run: PortRun, repeated: PortRun, until: float = math.inf) -> LostVariables:
     """Return the variables that differ up to the update `until`."""
-    changed, varying = set[str](), set[str]()
+    changed = set[str]()
+    varying = set[str]()
     for key, usual in base.updates.items():
         for other, bound, found in ((run, _CHANGED, changed), (repeated, _STEADY, varying)):
             values = other.updates.get(key, usual).variables if usual.index <= until else {}

@@ -47,7 +47,8 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
         text = "the script's own resume has loaded files of an earlier run that the check cannot undo"
         yield Finding(Gravity.INCONCLUSIVE, text)
         return
-    noise, private = Noise(), private_values(base)
+    noise = Noise()
+    private = private_values(base)
     # A heal replaces the tensors that each replica has of its own, such as BatchNorm's statistics.
     replaced = {name for name in private if not any(name in one.own for one in base.updates.values())}
     # A script that draws its own batches may skip some, but must not repeat any.
@@ -67,7 +68,8 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
         if not found:
             continue
         _, name, usual, update = min(found, key=lambda one: (one[1] in one[3].trained, one[0]))
-        before, value = values_of(usual)[name], values_of(update)[name]
+        before = values_of(usual)[name]
+        value = values_of(update)[name]
         text = difference(name, before, value)
         if name == BATCH and not usual.is_indexed and tuple(update.batch[:1]) not in known:
             text = "the script draws new batches after the fault, so its state is not compared"

@@ -72,7 +72,10 @@ def check_reference(base: PortRun, reference: PortRun, repeated: PortRun) -> Ite
 
 def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[Finding]:
     """Compare the two scripts update by update."""
-    noise, worst, num_rounded, is_comparable = Noise(), 0.0, 0, True
+    noise = Noise()
+    worst = 0.0
+    num_rounded = 0
+    is_comparable = True
     has_gradients = _has_averaged_gradients(reference)
     leading = GRADIENTS if has_gradients else WEIGHTS
     for pairs in walk(base, reference, repeated, noise):
@@ -83,24 +86,29 @@ def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[
                 yield Finding(
                     Gravity.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
                 )
-        for update, usual in pairs[:1] if is_comparable else ():
-            if has_gradients:
-                errors = {name: error(usual.trained[name], value) for name, value in update.trained.items()}
-            else:
-                errors = {WEIGHTS: _error_of_change(reference, usual, update)}
-                if errors[WEIGHTS] < GROSS:  # Adam turns the rounding error of a zero gradient into a step.
-                    errors[WEIGHTS] = min(errors[WEIGHTS], _error_of_mean(pairs))
-            for name, found in errors.items():
-                value = update.trained[name]
-                num_rounded += name == leading and 0 < found < _ROUNDING / 100
-                if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
-                    worst = max(worst, found)
-                elif num_rounded <= SOON or found >= GROSS:
-                    yield from _other_gradient(base, reference, usual, update, name, noise)
-                elif is_comparable:
-                    is_comparable = False
-                    text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
-                    yield Finding(Gravity.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
+        if is_comparable:
+            for update, usual in pairs[:1]:
+                if has_gradients:
+                    errors = {
+                        name: error(usual.trained[name], value) for name, value in update.trained.items()
+                    }
+                else:
+                    errors = {WEIGHTS: _error_of_change(reference, usual, update)}
+                    if (
+                        errors[WEIGHTS] < GROSS
+                    ):  # Adam turns the rounding error of a zero gradient into a step.
+                        errors[WEIGHTS] = min(errors[WEIGHTS], _error_of_mean(pairs))
+                for name, found in errors.items():
+                    value = update.trained[name]
+                    num_rounded += name == leading and 0 < found < _ROUNDING / 100
+                    if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
+                        worst = max(worst, found)
+                    elif num_rounded <= SOON or found >= GROSS:
+                        yield from _other_gradient(base, reference, usual, update, name, noise)
+                    elif is_comparable:
+                        is_comparable = False
+                        text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
+                        yield Finding(Gravity.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
     verdict = Gravity.FAILED if repeated.length == base.length else Gravity.INCONCLUSIVE
     yield from compare_lengths(reference, base, length_fix(base), verdict)
     if not has_gradients:
@@ -164,7 +172,8 @@ def _other_batch(base: PortRun, reference: PortRun, usual: Update, update: Updat
     """Explain why the port has another batch than the reference."""
     if not update.batch:
         return failure(update, "no layer in training mode has received a batch, unlike in the reference", "")
-    text, sizes = f"{BATCH} differs", (len(update.dealt or update.samples), len(usual.samples))
+    text = f"{BATCH} differs"
+    sizes = (len(update.dealt or update.samples), len(usual.samples))
     ours, theirs = ({s for one in run.updates.values() for s in one.samples} for run in (base, reference))
     if update.index and update.batch[:1] == base.updates[0, update.process].batch[:1]:
         return failure(update, text, advice.SET_EPOCH)

@@ -114,7 +114,8 @@ class Description:
         origins = {id(module): path for path, module in declared.modules.items()}
         specs = []
         for path, module in modules:
-            origin, children = origins.get(id(module)), dict(children_of(module).items())
+            origin = origins.get(id(module))
+            children = dict(children_of(module).items())
             spec = ModuleSpec(
                 path=path,
                 kind=kind_of(module),

@@ -20,8 +20,13 @@ from ftkit.runtime.state.structure.specs import COMPILED, ModuleSpec, Structure,
 Facts = dict[str, dict[str, str]]
 """A structure in a form that is easy to compare. It maps an aspect and a name to a description."""
 
-_CLASS, _MODE, _FROZEN, _TIE = "module class", "eval mode", "requires_grad", "weight tying"
-_BUFFER, _DERIVED, _GROUPS = "buffer", "pruning or parametrization", "parameter groups"
+_CLASS = "module class"
+_MODE = "eval mode"
+_FROZEN = "requires_grad"
+_TIE = "weight tying"
+_BUFFER = "buffer"
+_DERIVED = "pruning or parametrization"
+_GROUPS = "parameter groups"
 _STORED = "persistent"
 
 
@@ -29,7 +34,8 @@ def facts_of(description: Any) -> Facts:
     """Summarize a result of `Description.as_state`. The names do not depend on `torch.compile`."""
     structure = _decode(description)
     facts: Facts = {aspect: {} for aspect in (_CLASS, _MODE, _FROZEN, _TIE, _BUFFER, _DERIVED, _GROUPS)}
-    names, values = _parameter_names(structure), description["values"]
+    names = _parameter_names(structure)
+    values = description["values"]
     sums = dict(zip(values, checksums(values.values()), strict=True))
     for model, name, spec in _modules(structure):
         is_derived = "parametrizations" in name.split(".")
@@ -65,8 +71,11 @@ class StructureEdits:
     """
 
     def __init__(self, saved: Any, live: Any, start: Facts) -> None:
-        self._saved, self._theirs, self._own = saved, _decode(saved), _decode(live)
-        now, is_known = facts_of(saved), "start" in saved
+        self._saved = saved
+        self._theirs = _decode(saved)
+        self._own = _decode(live)
+        now = facts_of(saved)
+        is_known = "start" in saved
         before = msgspec.json.decode(saved["start"], type=Facts) if is_known else _assumed(now, start)
         apart = tuple(f"{name}." for name in self._theirs.models.keys() ^ self._own.models.keys())
         self.kept: dict[str, list[str]] = {aspect: [] for aspect in start}
@@ -75,7 +84,8 @@ class StructureEdits:
         """For each aspect, the names for which the checkpoint replaces what the script has asked for."""
         for aspect, own in start.items():
             for name in {**own, **now[aspect]}:
-                old, last = before.get(aspect, {}).get(name), now[aspect].get(name)
+                old = before.get(aspect, {}).get(name)
+                last = now[aspect].get(name)
                 if own.get(name) == last or f"{name}.".startswith(apart):
                     continue
                 # Resizing a persistent buffer would discard the numbers that the checkpoint has for it.
@@ -96,7 +106,8 @@ class StructureEdits:
 
     def description(self) -> dict[str, Any]:
         """Return the checkpoint's description with the script's edits, for `Restoration`."""
-        theirs, values = self._theirs, dict(self._saved["values"])
+        theirs = self._theirs
+        values = dict(self._saved["values"])
         kept = {aspect: set(names) for aspect, names in self.kept.items()}
         own = {name: spec for _, name, spec in _modules(self._own)}
         for model, name, spec in _modules(theirs):

@@ -39,8 +39,11 @@ class Restoration:
     ) -> None:
         """Prepare to apply `state`, which `Description.as_state` returned on the sending replica."""
         self._theirs = msgspec.json.decode(state["structure"], type=Structure)
-        self._values, self._blueprints, self._options = state["values"], state["blueprints"], state["options"]
-        self._models, self._optimizers = models, optimizers
+        self._values = state["values"]
+        self._blueprints = state["blueprints"]
+        self._options = state["options"]
+        self._models = models
+        self._optimizers = optimizers
         self._ignores_compile = state.get("ignores_compile", False)
         """Whether the two sides may apply `torch.compile` to different modules, as after a resume."""
         self._parameters: dict[int, torch.Tensor] = {}
@@ -98,7 +101,8 @@ class Restoration:
             if not spec.path:  # the heal may run in this module's forward, after torch has listed its hooks
                 derived.recompute(module)
         for number, alias in self._theirs.orphans.items():
-            orphan, value = self._parameters.get(number), self._values.get(f"orphan {number}")
+            orphan = self._parameters.get(number)
+            value = self._values.get(f"orphan {number}")
             if orphan is not None and alias in self._parameters:
                 orphan.data = self._parameters[alias].data
             elif orphan is not None and value is not None:
@@ -107,7 +111,8 @@ class Restoration:
     # -- modules -----------------------------------------------------------------------------------
 
     def _model(self, name: str, declared: Declared) -> None:
-        model, specs = declared.model, self._theirs.models[name]
+        model = declared.model
+        specs = self._theirs.models[name]
         self._device = next((p.device for p in model.parameters()), self._device)
         originals = dict(declared.modules)
         if self._ignores_compile:
@@ -177,7 +182,8 @@ class Restoration:
     # -- tensors -----------------------------------------------------------------------------------
 
     def _tensors(self, name: str, module: nn.Module, spec: ModuleSpec) -> None:
-        before, own_buffers = dict(parameters_of(module).items()), dict(buffers_of(module).items())
+        before = dict(parameters_of(module).items())
+        own_buffers = dict(buffers_of(module).items())
         shapes = {key: None if p is None else spec_of(p).shape for key, p in before.items()}
         parameters = {
             key: None
@@ -226,7 +232,8 @@ class Restoration:
     def _buffer(
         self, name: str, owner: ModuleSpec, key: str, present: torch.Tensor | None
     ) -> torch.Tensor | None:
-        spec, path = owner.buffers[key], join(name, owner.path, key)
+        spec = owner.buffers[key]
+        path = join(name, owner.path, key)
         if self._models[name].is_local(join(owner.path, key)):
             return present
         if spec is None:
@@ -288,7 +295,8 @@ class Restoration:
         """
         if number in self._parameters:
             return self._parameters[number]
-        spec, is_orphan = self._theirs.parameters[number], number in self._theirs.orphans
+        spec = self._theirs.parameters[number]
+        is_orphan = number in self._theirs.orphans
         for parameter in candidates:
             if id(parameter) not in self._taken and _fits(parameter, spec):
                 was_in_model = any(parameter in declared.parameters for declared in self._models.values())
