@@ -76,6 +76,7 @@ CHANGELOG
 ```{toctree}
 :caption: Earlier releases
 :hidden:
+changelog/0.8.0
 changelog/0.7.0
 changelog/0.6.0
 changelog/0.5.0

@@ -1,10 +1,10 @@
 """Record what ftkit itself stores for a job: checkpoints, snapshots, events, journals and etcd keys.
 
 The programs of `programs.py` need no change to use a `checkpoint_dir`, and this file adds two more. Two
-replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader. To
-record a new release, run this with that release installed:
+replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader, and
+`planned.py` the planned batch. To record a new release, run this with that release installed:
 
-    python -m tests.compat.directories tests/compat/released/COMMIT [KIND ...]
+    python -m tests.compat.directories build/COMMIT [KIND ...]
 
 The programs must not be adapted to later changes of ftkit: they stand for the scripts that users have.
 """
@@ -27,7 +27,7 @@ import ftkit
 from ftkit.checkpoint.parts import HostParts
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from tests.compat import loaders, programs
+from tests.compat import loaders, planned, programs
 from tests.compat.programs import BATCH, EPOCHS, SIZE, Net, adam
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -64,7 +64,13 @@ def frozen_sharded(path, resume):
         dist.destroy_process_group()
 
 
-KINDS = {**programs.KINDS, **loaders.KINDS, "frozen": frozen, "frozen_sharded": frozen_sharded}
+KINDS = {
+    **programs.KINDS,
+    **loaders.KINDS,
+    **planned.KINDS,
+    "frozen": frozen,
+    "frozen_sharded": frozen_sharded,
+}
 del KINDS["transport"], KINDS["sharded"]
 
 
@@ -74,6 +80,8 @@ def settings(stored):
     found = {"JOB": name, "CHECKPOINT_DIR": "checkpoints", "LEASE_TTL": "20"}
     if stored.name == "transformers":  # The Trainer plans its number of steps for the expected replicas.
         found |= {"EXPECTED_REPLICAS": "2", "JOIN_TIMEOUT": "0.1"}
+    if stored.name in planned.KINDS:
+        found |= {"PLANNED_BATCH": "1", "EXPECTED_REPLICAS": "2", "JOIN_TIMEOUT": "0.1"}
     return {f"FTKIT_{name}": value for name, value in found.items()}
 
 

@@ -4,7 +4,7 @@ A program saves a checkpoint in the middle of its last epoch, or resumes from it
 it trained on after the checkpoint, and its final weights. To record a new release, run this with that release
 installed:
 
-    python tests/compat/programs.py tests/compat/released/COMMIT [KIND ...]
+    python tests/compat/programs.py build/COMMIT [KIND ...]
 
 The programs must not be adapted to later changes of ftkit: they stand for the scripts that users have.
 """

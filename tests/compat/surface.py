@@ -2,7 +2,7 @@
 
 The script runs with any release. To record a new release, run it with that release installed:
 
-    python tests/compat/surface.py > tests/compat/released/COMMIT/surface.txt
+    python -m tests.compat.surface > build/COMMIT/surface.txt
 """
 
 import contextlib
@@ -21,6 +21,8 @@ import time
 import warnings
 from pathlib import Path
 from urllib.parse import urlsplit
+
+from tests.compat.archives import unpacked
 
 EVERYTHING = None
 FIXTURES = ["LaunchedJob", "chaos_etcd", "chaos_etcd_cluster", "chaos_job", "chaos_machines", "chaos_proxy"]
@@ -239,11 +241,9 @@ def job_outputs():
             for action, *more in (("list",), ("verify",), ("export", f"{folder}/model")):
                 yield from fields(f"checkpoint-{action}", output_here("checkpoint", action, stored, *more))
         if "flag ftkit report --json" in offered:
-            stored = str(Path(__file__).parent / "released/c038b4f/crashes/checkpoints")
+            stored = str(unpacked("c038b4f/crashes/checkpoints"))
             yield from fields("report", output_here("report", stored))
-    yield from fields(
-        "verify", output_here("verify", str(Path(__file__).parent / "released/b0f53a6/journal"))
-    )
+    yield from fields("verify", output_here("verify", str(unpacked("b0f53a6/journal"))))
 
 
 def long_outputs():

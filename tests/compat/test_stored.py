@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from pathlib import Path
+import zipfile
 
 import pytest
 import torch
@@ -12,13 +12,24 @@ from ftkit.checkpoint.parts import HostParts
 from ftkit.cli.main import main
 from ftkit.errors import JobMismatch
 from ftkit.etcd.client import Etcd, EtcdSettings
-from tests.compat import directories, loaders
+from tests.compat import archives, directories, loaders, planned
+from tests.compat.archives import RELEASES, folders_with, unpacked
 from tests.compat.programs import KINDS
 
-RELEASES = sorted((Path(__file__).parent / "released").iterdir())
-CHECKPOINTS = sorted(path.parent for release in RELEASES for path in release.glob("*/resumed.json"))
-DIRECTORIES = sorted(path for release in RELEASES for path in release.glob("directories/*"))
-CRASHES = sorted(path for release in RELEASES for path in release.glob("crashes"))
+CHECKPOINTS = folders_with("*/resumed.json")
+DIRECTORIES = folders_with("directories/*/resumed.json")
+CRASHES = folders_with("crashes/expected.json")
+
+
+@pytest.fixture
+def stored(request):
+    return unpacked(request.param)
+
+
+def each_of(folders):
+    """Run a test for each of these folders of the archives."""
+    names = [f"{folder.parts[0]}-{folder.name}" for folder in folders]
+    return pytest.mark.parametrize("stored", folders, ids=names, indirect=True)
 
 
 def enter_copy(stored, folder, monkeypatch, etcd_url):
@@ -40,7 +51,7 @@ def require_recorded_result(found, stored):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # the frameworks give advice on workers and devices
-@pytest.mark.parametrize("stored", CHECKPOINTS, ids=lambda path: f"{path.parent.name}-{path.name}")
+@each_of(CHECKPOINTS)
 def test_a_checkpoint_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, monkeypatch, etcd_url, job):
     shutil.copytree(stored, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
@@ -51,23 +62,32 @@ def test_a_checkpoint_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("stored", DIRECTORIES, ids=lambda path: f"{path.parents[1].name}-{path.name}")
+@each_of(DIRECTORIES)
 def test_a_checkpoint_dir_resumes_as_in_the_release_that_wrote_it(
     stored, tmp_path, monkeypatch, etcd_url, caplog
 ):
     """The run ends with a checkpoint of today's code in the same directory, which must be valid too."""
     enter_copy(stored, tmp_path, monkeypatch, etcd_url)
+    caplog.set_level("INFO", "ftkit")
     require_recorded_result(directories.run(stored.name), stored)
+    assert "resumed at step" in caplog.text  # A planned batch would reach its weights from the start too.
     assert "yields other batches" not in caplog.text
     assert main(["checkpoint", "verify", "checkpoints"]) == 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "stored",
-    [path for path in DIRECTORIES if path.name == "counting_stream"],
-    ids=lambda path: path.parents[1].name,
-)
+@pytest.mark.filterwarnings("ignore")
+@each_of([path for path in DIRECTORIES if path.name in planned.KINDS])
+def test_a_planned_batch_has_the_random_numbers_of_the_release(stored, tmp_path, monkeypatch, etcd_url, job):
+    """A run that starts without the checkpoint must reach the release's weights too."""
+    enter_copy(stored, tmp_path, monkeypatch, etcd_url)
+    shutil.rmtree("checkpoints")
+    monkeypatch.setenv("FTKIT_JOB", job)
+    require_recorded_result(directories.run(stored.name), stored)
+
+
+@pytest.mark.slow
+@each_of([path for path in DIRECTORIES if path.name == "counting_stream"])
 def test_a_stored_fingerprint_still_reveals_another_order(stored, tmp_path, monkeypatch, etcd_url, job):
     """A fingerprint that is no longer understood would let every resume pass."""
     enter_copy(stored, tmp_path, monkeypatch, etcd_url)
@@ -77,7 +97,7 @@ def test_a_stored_fingerprint_still_reveals_another_order(stored, tmp_path, monk
         directories.run(stored.name)
 
 
-@pytest.mark.parametrize("stored", DIRECTORIES, ids=lambda path: f"{path.parents[1].name}-{path.name}")
+@each_of(DIRECTORIES)
 def test_a_checkpoint_dir_is_verified_and_exported_as_in_the_release_that_wrote_it(stored, tmp_path):
     directory = str(stored / "checkpoints")
     assert main(["checkpoint", "verify", directory]) == 0
@@ -87,7 +107,7 @@ def test_a_checkpoint_dir_is_verified_and_exported_as_in_the_release_that_wrote_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stored", CRASHES, ids=lambda path: path.parent.name)
+@each_of(CRASHES)
 def test_a_snapshot_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, monkeypatch, etcd_url):
     """The stored checkpoint is older, so a resume from it would train on more samples."""
     expected = json.loads((stored / "expected.json").read_text())
@@ -104,7 +124,7 @@ def test_a_snapshot_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, mo
     assert directories.run("frozen") == expected["resumed"] | {"weights": weights}
 
 
-@pytest.mark.parametrize("stored", CRASHES, ids=lambda path: path.parent.name)
+@each_of(CRASHES)
 def test_an_event_log_tells_what_it_told_in_the_release_that_wrote_it(stored, capsys):
     """The restart of a job's only group was a row of its own, and is now part of its fault's cost."""
     then = json.loads((stored / "expected.json").read_text())["report"]
@@ -125,16 +145,26 @@ def test_each_kind_of_checkpoint_is_stored():
     assert {path.name for path in DIRECTORIES} == set(directories.KINDS)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES)
 def test_the_journals_of_a_release_verify(release, capsys):
-    assert main(["verify", str(release / "journal"), "--strict"]) == 0, capsys.readouterr().out
+    assert main(["verify", str(unpacked(release) / "journal"), "--strict"]) == 0, capsys.readouterr().out
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES)
 def test_status_reads_the_etcd_keys_of_a_release(release, etcd_url, job, capsys):
     with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
-        for key, value in json.loads((release / "etcd.json").read_text()).items():
+        for key, value in json.loads((unpacked(release) / "etcd.json").read_text()).items():
             etcd.put(key.replace("/stored/", f"/{job}/"), json.dumps(value).encode())
     main(["status", "--etcd", etcd_url, "--job", job, "--json"])
     status = json.loads(capsys.readouterr().out)
     assert (status["epoch"], status["min_replicas"], status["broken"]) == (1, 2, [])
+
+
+def test_packing_a_release_again_keeps_every_byte_of_its_files(tmp_path):
+    def contents(archive):
+        with zipfile.ZipFile(archive) as packed:
+            return {name: packed.read(name) for name in packed.namelist()}
+
+    release = RELEASES[0]
+    archives.pack(unpacked(release), tmp_path / "again.zip")
+    assert contents(tmp_path / "again.zip") == contents(archives.FOLDER / f"{release}.zip")

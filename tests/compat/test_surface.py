@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-HERE = Path(__file__).parent
-RELEASED = {fact for path in HERE.glob("released/*/surface.txt") for fact in path.read_text().splitlines()}
+from tests.compat.archives import RELEASES, unpacked
+
+ROOT = Path(__file__).resolve().parents[2]
 
 ON_INSTANCES = {
     "name ftkit.chaos.proxy:Proxy.address",
@@ -17,6 +18,10 @@ ON_INSTANCES = {
     "name ftkit:Optimizer.defaults",
 }
 """Former properties that are now attributes of the instance; `test_deprecated.py` reads them."""
+
+
+def released_facts():
+    return {fact for name in RELEASES for fact in unpacked(f"{name}/surface.txt").read_text().splitlines()}
 
 
 def missing(released, offered):
@@ -32,7 +37,8 @@ def missing(released, offered):
 
 
 def offered_by(*parts):
-    ran = subprocess.run([sys.executable, HERE / "surface.py", *parts], capture_output=True, text=True)
+    command = [sys.executable, "-m", "tests.compat.surface", *parts]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     return set(ran.stdout.splitlines())
 
@@ -44,7 +50,7 @@ def is_long(fact):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_released_surface_is_still_offered():
-    released = {fact for fact in RELEASED if not is_long(fact)}
+    released = {fact for fact in released_facts() if not is_long(fact)}
     assert {fact.split()[0] for fact in released} == {
         *("name", "parameter", "setting", "variable", "flag", "json", "route")
     }
@@ -57,7 +63,7 @@ def test_the_released_surface_is_still_offered():
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_the_demo_and_the_benchmarks_print_the_released_json_fields():
-    released = set(filter(is_long, RELEASED))
+    released = set(filter(is_long, released_facts()))
     assert released
     assert not missing(released, offered_by("long_outputs"))
 

@@ -31,6 +31,7 @@ RELEASES = {
     "69c09069": 5,
     "8be1f649": 5,
     "0c7ce78b": 6,
+    "3f460cdc": 6,
 }
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
@@ -105,6 +106,30 @@ with ftkit.Manager(checkpoint_dir="saved", checkpoint_every=10, digest_every=3) 
                     print(json.dumps([*line, model.weight.norm().item()]), file=log)
             time.sleep(0.05)
         scheduler.step()
+"""
+
+
+PLANNED = """
+import os, time, torch, ftkit
+from torch import nn
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.5), nn.Linear(8, 1)).double()
+parts = model, torch.optim.SGD(model.parameters(), 0.01, 0.9)
+loader = torch.utils.data.DataLoader(torch.randn(48, 4).double(), 2, shuffle=True)
+name = os.environ["FTKIT_REPLICA_ID"]
+job = os.environ["FTKIT_JOB"] + "-alone" * (name == "alone")
+with ftkit.Manager(job=job, planned_batch=True, expected_replicas=2, join_timeout=0.1) as manager:
+    wrapped, optimizer, loader = ftkit.prepare(manager, *parts, loader)
+    for epoch in manager.epochs(10**6):
+        for batch in loader:
+            optimizer.zero_grad()
+            for x in ftkit.parts(batch):
+                (wrapped(x) - x[:, :1]).square().mean().backward()
+            optimizer.step()
+            if optimizer.committed:
+                norm = model[0].weight.norm().item()
+                print(manager.current_step(), manager.num_participants(), norm, flush=True)
+            time.sleep(0.05 * (name != "alone"))
 """
 
 
@@ -235,6 +260,35 @@ def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch
         optimizer.step()
         assert model.weight.norm().item() == pytest.approx(norm, rel=1e-9)
     assert all(sorted(samples[epoch]) == list(range(48)) for epoch in range(max(samples)))
+
+
+@pytest.mark.parametrize("release", ["3f460cdc"], indirect=True)
+def test_a_planned_batch_keeps_its_weights_through_an_upgrade_of_one_replica_at_a_time(release, start):
+    """The release trains alone, then beside this checkout, which goes on alone. The model has dropout."""
+
+    def read_until(process, members):
+        """Return the norm of the weights after each step, until that many members have made 15 steps."""
+        norms, count = {}, 0
+        while count < 15:
+            line = process.stdout.readline()
+            assert line, process.stderr.read()
+            step, present, norm = line.split()
+            norms[int(step)] = float(norm)
+            count += int(present) == members
+        return norms
+
+    old = start("a", release, PLANNED)
+    read_until(old, 1)
+    new = start("b", ROOT, PLANNED)
+    found = read_until(new, 2)
+    old.terminate()
+    assert old.wait() == 0, old.stderr.read()
+    found |= read_until(new, 1)
+    new.kill()
+    undisturbed, expected = start("alone", release, PLANNED), {}
+    while len(expected) < max(found):
+        expected |= read_until(undisturbed, 1)
+    assert found == pytest.approx({step: expected[step] for step in found}, rel=1e-9)
 
 
 @pytest.mark.parametrize("release", ["0c7ce78b"], indirect=True)
