@@ -476,7 +476,7 @@ class Epochs(Feature):
                 self.lanes.name_waiting(self._name, has_ended=False)
         if place != self._accounted:
             if self._accounted == Place():
-                self.policy.announce(self.num_steps, is_dealt=self.source.is_shared)
+                self.policy.announce(is_dealt=self.source.is_shared)
             self._accounted = place
             self._advance(place)
         self._dealer.iterations.enlist(self._end_iteration)

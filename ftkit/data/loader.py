@@ -370,12 +370,7 @@ class DataLoader:
         ranks = cursor.takers_per_group if isinstance(cursor, Cursor) else self._runtime.copies
         if 1 < ranks == manager.settings.group_world_size and not self._has_declared_ranks:
             self._refuse_shares(in_group=True)
-        replicas = manager.planned_replicas()
-        steps = -(-self._stream.length // self._per_step(replicas))
-        tell(
-            manager,
-            f"ftkit divides {self._label} among {replicas * ranks} rank(s); an epoch has {steps} steps",
-        )
+        tell(manager, f"ftkit divides {self._label} among {manager.planned_replicas() * ranks} rank(s)")
 
     def _load(self, part: Part) -> Any:
         self._part = part

@@ -24,10 +24,10 @@ DATA = torch.arange(20)
     [DataLoader(DATA, 4), lambda manager: ftkit.DataLoader(manager, DATA, 4)],
     ids=["torch", "ftkit"],
 )
-def test_one_line_says_who_divides_the_data_and_how_long_an_epoch_is(loader, caplog):
+def test_one_line_says_who_divides_the_data(loader, caplog):
     caplog.set_level(logging.INFO, "ftkit.data")
     Script(loader).run()
-    assert caplog.text.count("(Tensor) among 1 rank(s); an epoch has 5 steps") == 1
+    assert caplog.text.count("(Tensor) among 1 rank(s)\n") == 1
     assert "without reading" not in caplog.text
 
 

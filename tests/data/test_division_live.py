@@ -54,7 +54,6 @@ def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_
             assert (samples(first), samples(second)) == (first["plain"], second["plain"]), name
     assert "already divided its Tensor" in found["ftkit's loader"][0]["refusal"]
     assert sorted(x for row in found["renewed"] for x in row["seen"]) == sorted([*range(script.SIZE)] * 2)
-    assert "an epoch has 6 steps" in found["sampler"][0]["log"]
     assert (
         "covered 36 batches, but the script's own 2 loaders would yield 72" in found["late shares"][0]["log"]
     )

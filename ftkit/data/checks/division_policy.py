@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import torch.distributed as dist
@@ -150,7 +148,7 @@ class DivisionPolicy:
 
     # -- telling the user ------------------------------------------------------------------------------
 
-    def announce(self, num_steps: Callable[[], int], *, is_dealt: bool) -> None:
+    def announce(self, *, is_dealt: bool) -> None:
         """Say who divides the data, after this process's first step on it."""
         verdict = self._division.verdict
         num_ranks = self._division.num_ranks
@@ -160,11 +158,8 @@ class DivisionPolicy:
             who = f"ftkit divides {self._label} among {self._manager.planned_replicas() * num_ranks} rank(s)"
         else:
             who = f"ftkit does not divide {self._label}, so the script must do that"
-        length = "ends with the data"
-        with suppress(TypeError, NotImplementedError, OverflowError):  # The loader has no length.
-            length = f"has {num_steps()} steps of one batch per rank"
         if self._is_first:
-            tell(self._manager, f"{who}; an epoch {length}")
+            tell(self._manager, who)
 
     def check_split(self) -> None:
         """Warn if a framework divides shares again, as it does under DDP. The job is about to begin."""
