@@ -125,6 +125,10 @@ class Left(SystemExit):
     That checkpoint deletes no older one. If only this replica leaves, its peers may have to wait while it
     writes the whole state. The replica saves only at its next step in these cases:
 
+    * The script has changed weights between the last step and the validation, and a resume would not repeat
+      that code. It repeats the tail of an epoch, and the callbacks before an evaluation that Hugging Face's
+      `eval_strategy` has asked for. Under Lightning, a change before the validation's own hooks counts as
+      training, unless it covers all weights. Elsewhere, make a lasting change in a hook of the optimizer.
     * Weights of which ftkit has no copy have changed since the last step, for example to a moving average.
       When the tail of an epoch or a `Trainer`'s validation begins, ftkit copies up to 16 MiB of the trained
       models and optimizers to host memory, up to 1 GiB of other tensors, and each tensor that an earlier tail
@@ -183,8 +187,9 @@ class StateDiffers(FtkitError):
     * when the averaged gradients are NaN, infinite or close to overflowing, because one flipped bit could
       otherwise corrupt all replicas;
     * when training ends, if the replicas leave the manager within five seconds of each other. This check
-      heals nothing, because the script may have changed the model on purpose. A replica that differs is
-      logged, and does not write the final checkpoint.
+      heals nothing, because the script may have changed the model on purpose. A replica that differs does
+      not write the final checkpoint. It is reported, unless its script has changed more weights since the
+      last step than that of a peer, for example by copying a moving average into the model.
 
     The hashes leave out buffers, and parameters that the forward pass modifies. If the forward pass first
     writes to a large frozen model through `.data` after the job's second step, the replicas report a

@@ -26,7 +26,8 @@ class Protocol(NamedTuple):
     revision: int
 
 
-PROTOCOL = Protocol(SCHEMA, 0)
+PROTOCOL = Protocol(SCHEMA, 1)
+"""Since revision 1, the final comparison asks how many weights each script has changed since its step."""
 
 UNSTATED = Protocol(5, 0)
 """The protocol that is assumed for a replica that states none. Releases up to 0.6.0 state none."""

@@ -69,6 +69,7 @@ from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.result_warnings import ResultWarnings
 from ftkit.runtime.features.scheduler_check import SchedulerCheck
+from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.features.update_draws import UpdateDraws
 from ftkit.runtime.gpu_claim import claim_gpu
@@ -253,7 +254,8 @@ class Engine:
         parts = self.driver, self.step, self.state, self._copies
         self.loaders = LoaderInterface(*parts, opened)
         self.wrappers = WrapperInterface(*parts, self.standing, self.loaders.data_has_ended)
-        self.adapters = AdapterInterface(*parts, self.standing, self.writer)
+        self._weights = TrainedWeights(self.state, self.step.rank, watches_all=self.checkpoints is not None)
+        self.adapters = AdapterInterface(*parts, self.standing, self.writer, self._weights)
         self.succession = Succession(
             self.driver,
             self.step,
@@ -303,9 +305,11 @@ class Engine:
             features.add(
                 HyperparameterCheck(self.state, step.num_replicas),
                 FrozenSums(self.state, step),
-                FinalCheck(step.quorums, self.state),
+                FinalCheck(step.quorums, self.state, self._weights),
             )
         features.add(self.random_streams, UpdateDraws(self.state, step))
+        if self.checkpoints is not None or (self.settings.digest_every and not self.settings.alone):
+            features.add(self._weights)
         if self._serving is not None:
             source, stream = self._serving
             features.add(source)
@@ -319,6 +323,7 @@ class Engine:
                 self.state,
                 self.checkpoints,
                 self.random_streams,
+                self._weights,
                 lambda: self.bootstrap.group_store,
             )
             features.add(*filter(None, [self.checkpoints.snapshots]), self.checkpoints, saver)

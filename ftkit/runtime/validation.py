@@ -33,11 +33,9 @@ from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.random_streams import RandomStreams
+from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.interfaces.adapters import AdapterInterface
-from ftkit.runtime.state.digest import has_same_bits, plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.stacks import Stacks
-from ftkit.runtime.state.torch_inside import norms
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -61,6 +59,7 @@ class ValidationSave(Feature):
         state: StateRegistry,
         checkpoints: Checkpointer,
         streams: RandomStreams,
+        weights: TrainedWeights,
         store: Callable[[], str],
     ) -> None:
         """`store` returns the address of the rendezvous store of this replica group."""
@@ -76,15 +75,11 @@ class ValidationSave(Feature):
         self._tried = BROKEN
         self._meetings = 0
         self._hooks: list[RemovableHandle] = []
-        self._watched: list[torch.Tensor] = []
-        self._stacks = Stacks([])
-        self._trained: list[torch.Tensor] = []
-        """The norms of the trained parameters, as the last step has left them."""
+        self._weights = weights
 
     def on_heal(self) -> None:
-        """Watch the received weights, and warn if they were saved in the middle of the script's own loop."""
-        self._watched = []
-        self.on_commit()
+        """Warn if the received weights were saved in the middle of the script's own loop."""
+        self.stop()
         resumed = self._checkpoints.resumed
         is_repeated = self._adapters.reports_validation or self._checkpoints.contents.loop.repeats_end
         if resumed and resumed.info.get("reason") == Reason.VALIDATION.value and not is_repeated:
@@ -95,30 +90,8 @@ class ValidationSave(Feature):
             )
 
     def on_commit(self) -> None:
-        """Remember the norms of the weights. This does not wait for the GPU."""
-        if not self._watched or self._step.rank.compares():  # The script may unfreeze parameters.
-            trainable = [one for one in self._state.stored_parameters() if one.requires_grad]
-            optimized = set(self._state.optimized())  # A moving average may require gradients too.
-            self._watched = [one for one in trainable if one in optimized] or trainable
-            self._stacks = Stacks(self._watched)
-        self._trained = self._norms()
+        """Stop waiting for a validation batch."""
         self.stop()
-
-    @torch.no_grad()
-    def _norms(self) -> list[torch.Tensor]:
-        """Return the norms of the weights. Those of one stack share a tensor."""
-        try:
-            stacked = [_norms_of_rows(rows) for _, rows in self._stacks]
-        except RuntimeError:  # The script has resized or moved some parameters.
-            self._stacks = Stacks(self._watched)
-            stacked = [_norms_of_rows(rows) for _, rows in self._stacks]
-        return [*stacked, *norms(plain_tensors(self._stacks.rest))]
-
-    def _are_weights_replaced(self) -> bool:
-        """Return whether the model holds other weights than after the step, such as a moving average."""
-        pairs = zip(self._norms(), self._trained, strict=False)
-        is_equal = all(has_same_bits(now.cpu(), old.cpu()) for now, old in pairs)
-        return not (is_equal and set(self._state.trained()).issuperset(self._watched))
 
     @property
     def _is_idle(self) -> bool:
@@ -133,12 +106,13 @@ class ValidationSave(Feature):
 
     def on_tick(self) -> None:
         """Notice a long pause of a leaving replica, and hook the models."""
-        if not (self._step.rank.leaving and self._watched and self._is_idle) or self._adapters.closed:
+        watched = self._weights.watched
+        if not (self._step.rank.leaving and watched and self._is_idle) or self._adapters.closed:
             self._since = math.inf
             return
         self._since = min(self._since, time.monotonic())
         if self._is_due and not (self._hooks or self._adapters.reports_validation):
-            is_sharded = self._num_ranks > 1 or any(isinstance(one, DTensor) for one in self._watched)
+            is_sharded = self._num_ranks > 1 or any(isinstance(one, DTensor) for one in watched)
             for model in self._state.models():
                 with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
                     for module in [model] if is_sharded else [*model.modules()]:
@@ -173,9 +147,9 @@ class ValidationSave(Feature):
         """Before a validation, remember the state and whether it holds the trained weights."""
         if is_batch:
             self._before_batch()
-        elif self._watched and self._is_idle and self._step.rank.role is Role.MEMBER:
+        elif self._weights.watched and self._is_idle and self._step.rank.role is Role.MEMBER:
             rewind = self._state.rewind
-            is_trained = not self._are_weights_replaced()
+            is_trained = not self._weights.are_replaced()
             self._streams.begin_tail()
             rewind.mark(lambda: rewind.is_interrupted and is_trained)
 
@@ -201,12 +175,13 @@ class ValidationSave(Feature):
     def _save(self) -> None:
         rewind = self._state.rewind
         rewind.is_interrupted = True
-        is_lost = bool(rewind.lost()) if rewind.is_repeated() else self._are_weights_replaced()
+        is_lost = bool(rewind.lost()) if rewind.is_repeated() else self._weights.are_replaced()
         if self._step.quorums.connections.agree([is_lost])[0]:
             rewind.is_interrupted = False
             logger.warning(
                 "cannot save during the validation, because the weights have changed since the last step, "
-                "for example to a moving average. The checkpoint is written when the next step begins"
+                "for example to a moving average. The checkpoint is written when the next step begins. If "
+                "the change belongs to the step, make it in a hook of optimizer.register_step_post_hook"
             )
         else:
             self._checkpoints.save(Reason.VALIDATION)
@@ -224,11 +199,6 @@ class ValidationSave(Feature):
             torch.cuda.current_stream(gpu).synchronize()
         name = f"validation/{self._step.rank.held}"
         return all_ranks_meet(self._store(), name, settings, wait_s=MEET_S)
-
-
-def _norms_of_rows(rows: torch.Tensor) -> torch.Tensor:
-    found: torch.Tensor = torch.linalg.vector_norm(rows if rows.itemsize > 2 else rows.float(), dim=1)
-    return found
 
 
 def all_ranks_meet(store: str, name: str, settings: Settings, *, wait_s: float) -> bool:

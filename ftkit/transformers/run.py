@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
+from transformers import DefaultFlowCallback
+
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
@@ -27,6 +29,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
+from ftkit.runtime.features.trained_weights import Edits
 from ftkit.runtime.state.registry import reshard
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.transformers import checkpoints
@@ -76,6 +79,7 @@ class TrainCall:
         self._script = TrainerScript()
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
+        self._ignore_keys: list[str] | None = None
         self._runtime.declare_validation()
         loops_of(manager).defer_heals()
         loops_of(manager).declare_trainer()
@@ -90,6 +94,10 @@ class TrainCall:
     def _was_complete(self) -> bool:
         """Whether training was already complete when this replica joined the job."""
         return self._script.exit is Exit.COMPLETED
+
+    @property
+    def _saves_in_evaluation(self) -> bool:
+        return self._runtime.joined and self._manager.settings.checkpoint_dir is not None
 
     # -- before training ---------------------------------------------------------------------------------
 
@@ -111,6 +119,7 @@ class TrainCall:
         events = patched(
             handler,
             on_train_begin=partial(self._main.begin_training, handler.on_train_begin),
+            on_step_end=partial(self._end_step, handler.on_step_end),
             on_epoch_begin=partial(self._begin_epoch, handler.on_epoch_begin),
             on_epoch_end=partial(self._end_epoch, handler.on_epoch_end),
         )
@@ -186,6 +195,7 @@ class TrainCall:
 
     def run_epoch(self, method: Method, *args: Any, **kwargs: Any) -> None:
         """Run an epoch's steps and its tail, unless the peers' final state arrives meanwhile."""
+        self._ignore_keys = kwargs.get("ignore_keys_for_eval")
         try:
             method(*args, **kwargs)
         except PeersFinished:
@@ -342,14 +352,37 @@ class TrainCall:
         with self._epoch_callbacks():
             return method(*args, **kwargs)
 
-    def _end_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+    def _end_step(self, method: Method, args: Any, state: Any, control: Any) -> Any:
+        """Call the callbacks' `on_step_end`."""
+        if DefaultFlowCallback().on_step_end(args, state, dataclasses.replace(control)).should_evaluate:
+            self._mark_callbacks(control, owes_step_end=True)
+        return method(args, state, control)
+
+    def _end_epoch(self, method: Method, args: Any, state: Any, control: Any) -> Any:
         """Call the callbacks' `on_epoch_end`, and let the Trainer evaluate and save, unless it is stale."""
-        control = self._trainer.control
         self._script.begin_tail(self._loader.epoch_of_last_step, is_last=control.should_training_stop)
         if not self._script.counts:
             control.should_log = control.should_evaluate = control.should_save = False
+        elif DefaultFlowCallback().on_epoch_end(args, state, dataclasses.replace(control)).should_evaluate:
+            self._mark_callbacks(dataclasses.replace(control, should_epoch_stop=True), owes_step_end=False)
         with self._epoch_callbacks():
-            return method(*args, **kwargs)
+            return method(args, state, control)
+
+    def _mark_callbacks(self, control: Any, *, owes_step_end: bool) -> None:
+        """Remember the state before the callbacks that precede an evaluation, in case they change weights.
+
+        They may clamp a weight for good, or put a moving average into the model until the evaluation ends.
+        ftkit need not know which, because a resume from the remembered state calls them again.
+        """
+        if self._saves_in_evaluation:
+            todo = {
+                "control": dataclasses.asdict(control),
+                "has_ended_epoch": False,
+                "ignore_keys": self._ignore_keys,
+                "owes_step_end": owes_step_end,
+            }
+            with patched(self._parts, unfinished={"evaluation": todo}):
+                self._runtime.begin_validation(Edits.LASTING)
 
     def _epoch_callbacks(self) -> AbstractContextManager[None]:
         return nullcontext() if self._script.counts else patched(self._trainer.callback_handler, callbacks=[])
@@ -364,7 +397,7 @@ class TrainCall:
     def evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate on all samples, and remember what a checkpoint needs to repeat the evaluation."""
         before = self._before_evaluation  # with several datasets, `evaluate` calls itself
-        if not before and self._runtime.joined and self._manager.settings.checkpoint_dir is not None:
+        if not before and self._saves_in_evaluation:
             todo = {
                 "control": dataclasses.asdict(self._trainer.control),
                 "has_ended_epoch": self._script.state is State.TAIL or self._was_complete,
@@ -372,7 +405,7 @@ class TrainCall:
             }
             before = {**self._parts.counters(), "evaluation": todo}
             with patched(self._parts, unfinished=before):
-                self._runtime.begin_validation()
+                self._runtime.begin_validation(Edits.UNKNOWN, declines=any_in_group)
         with patched(self, _before_evaluation=before):
             found = self.in_group(method, *args, **kwargs)
         if not self._before_evaluation:
@@ -399,6 +432,8 @@ class TrainCall:
             self._script.begin_tail(self._loader.epoch_of_last_step, is_last=True)
         self._processes.distribute(True)
         self._choose_writer()
+        if todo.get("owes_step_end"):
+            trainer.control = handler.on_step_end(trainer.args, trainer.state, trainer.control)
         inside.evaluate_and_save(trainer, todo["ignore_keys"])
         is_stopping = trainer.control.should_epoch_stop or trainer.control.should_training_stop
         if is_stopping and not todo["has_ended_epoch"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import signal
 import time
@@ -14,6 +15,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from ftkit.errors import Left
 from ftkit.runtime import validation
 from tests.support.resuming import stored
 from tests.support.validating import Killed
@@ -42,8 +44,23 @@ class Run:
             time.sleep(0.3 * (self._batches > 1))
         return (self.net(x) - 3).square().mean()
 
+    def clamp(self) -> None:
+        self.net.bias.data.clamp_(max=0.01)
 
-def with_lightning(run: Run, *, needs_outputs: bool = False, **options: Any) -> object:
+    def shrink(self) -> None:
+        for weight in self.net.parameters():
+            weight.data.mul_(0.9)
+
+    def swap_in(self) -> None:
+        """Put other weights into the model, and keep the trained ones where no checkpoint finds them."""
+        self._trained = copy.deepcopy(self.net.state_dict())
+        self.shrink()
+
+    def swap_out(self) -> None:
+        self.net.load_state_dict(self._trained)
+
+
+def with_lightning(run: Run, *, needs_outputs: bool = False, edit: str = "", **options: Any) -> object:
     import lightning
 
     from ftkit.lightning import FtkitStrategy
@@ -62,6 +79,20 @@ def with_lightning(run: Run, *, needs_outputs: bool = False, **options: Any) -> 
             self.outputs.append(run.loss(batch["x"], -2))
             self.log("trained", self.outputs[-1], on_step=False, on_epoch=True, batch_size=4)
             return self.outputs[-1]
+
+        def on_train_batch_end(self, *_: object) -> None:
+            if edit == "clamp":
+                run.clamp()
+            if edit == "early swap" and self.trainer.is_last_batch:
+                run.swap_in()
+
+        def on_validation_start(self) -> None:
+            if edit == "clamp":
+                run.swap_in()
+
+        def on_validation_end(self) -> None:
+            if edit:
+                run.swap_out()
 
         def validation_step(self, batch: Any) -> None:
             self.validated += 1
@@ -100,7 +131,7 @@ def with_lightning(run: Run, *, needs_outputs: bool = False, **options: Any) -> 
     return counts, trainer.global_step, trainer.current_epoch, trainer.optimizers[0].param_groups[0]["lr"]
 
 
-def with_trainer(run: Run, *, patience: int = 50, **options: Any) -> object:
+def with_trainer(run: Run, *, patience: int = 50, edit: str = "", **options: Any) -> object:
     from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
     from ftkit.transformers import FtkitCallback
@@ -120,8 +151,22 @@ def with_trainer(run: Run, *, patience: int = 50, **options: Any) -> object:
         def on_epoch_begin(self, *_: object, **__: object) -> None:
             self.begun += 1
 
-        def on_epoch_end(self, *_: object, **__: object) -> None:
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
+            if edit:
+                run.clamp()
+            if edit == "swap" and control.should_evaluate:
+                run.swap_in()
+
+        def on_evaluate(self, *_: object, **__: object) -> None:
+            if edit == "swap":
+                run.swap_out()
+
+        def on_epoch_end(self, args: Any, state: Any, control: Any, **_: object) -> None:
             self.ended += 1
+            if edit == "shrink":
+                run.shrink()
+            if edit == "swap" and control.should_evaluate:
+                run.swap_in()
 
     arguments = TrainingArguments(
         str(run.folder / "output"),
@@ -206,6 +251,14 @@ EVERY_TWO = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps"
         rare(with_trainer, 6, EVERY_TWO),
         rare(with_trainer, 12, {}),
         rare(with_trainer, 8, {"patience": 1}),
+        (with_lightning, 8, {"edit": "clamp"}),
+        (with_trainer, 6, {**EVERY_TWO, "edit": "clamp"}),
+        (with_trainer, 4, {**EVERY_TWO, "edit": "swap"}),
+        (with_trainer, 4, {"edit": "shrink"}),
+        rare(with_trainer, 12, {**EVERY_TWO, "edit": "swap"}),
+        rare(with_trainer, 12, {"edit": "shrink"}),
+        rare(with_trainer, 8, {"edit": "swap"}),
+        rare(with_trainer, 8, {"edit": "clamp"}),
         (with_fabric, 4, {}),
         (with_accelerate, 4, {}),
     ],
@@ -222,3 +275,13 @@ def test_a_training_that_is_killed_in_a_validation_ends_like_an_undisturbed_one(
     assert stored(tmp_path / "saved") == [step]
     assert training(resumed, **options) == expected
     torch.testing.assert_close(resumed.net.state_dict(), undisturbed.net.state_dict(), rtol=0, atol=0)
+
+
+def test_lightning_saves_no_weights_that_were_all_replaced_before_the_validation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A resume would not call that hook again, and would go on to train the moving average."""
+    monkeypatch.setattr(validation, "PAUSE_S", 0.0)
+    with pytest.raises(Left):
+        with_lightning(Run(tmp_path, 4), edit="early swap")
+    assert "cannot save during the validation" in caplog.text

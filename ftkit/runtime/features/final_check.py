@@ -1,12 +1,13 @@
 """Compare the replicas' states when training has ended, because no periodic comparison will follow.
 
 The check repairs nothing. The script may have changed the model on purpose after its last step, for example
-by loading the best weights on one replica.
+by loading the best weights on one replica. Such a replica is not compared, and writes no final checkpoint.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from functools import partial
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from ftkit.core.drift import HeldState, choose, digest_of
 from ftkit.errors import GroupError
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.registry import StateRegistry
@@ -26,6 +28,7 @@ _DIVERGED = (
     "training has ended, but %s diverged from %s at version %s; tensors that differ: %s. Unless the script "
     "has changed the model after its last step, use the result of %s"
 )
+_EDITED = "the final state of %s was not compared, because the script has changed it after the last step"
 
 
 class FinalCheck(Feature):
@@ -33,9 +36,10 @@ class FinalCheck(Feature):
 
     in_local_training = False  # It has a comparison of its own.
 
-    def __init__(self, quorums: Quorums, state: StateRegistry) -> None:
+    def __init__(self, quorums: Quorums, state: StateRegistry, weights: TrainedWeights) -> None:
         self._quorums = quorums
         self._state = state
+        self._weights = weights
 
     def before_exit(self, *, ended: bool) -> None:
         """Compare the states if training is complete."""
@@ -59,15 +63,34 @@ class FinalCheck(Feature):
         if len({one.digest for one in held}) > 1 and connections.shard_table is None:
             self._state.examine(connections.votes.highest, is_up_to_date=True)
             held = self._gather(finite=self._state.is_finite())  # They may have exempted more parameters.
-        digests = dict(zip(quorums.members(), (one.digest for one in held), strict=True))
-        right = choose(held)
-        kept = [member for member, digest in digests.items() if digest == right]
-        if drifted := [member for member in digests if member not in kept]:
+        states = dict(zip(quorums.members(), held, strict=True))
+        editors = self._editors()
+        right = choose([state for member, state in states.items() if member not in editors])
+        kept = [member for member, state in states.items() if state.digest == right]
+        self._state.divergence.members = others = [member for member in states if member not in kept]
+        if edited := [member for member in others if member in editors]:
+            logger.info(_EDITED, ", ".join(edited))
+        if drifted := [member for member in others if member not in editors]:
             tensors = self._state.divergence.report() or "unknown"
             version = quorums.rank.version
             logger.error(_DIVERGED, ", ".join(drifted), ", ".join(kept), version, tensors, kept[0])
             quorums.record("drifted", members=drifted, kept=kept)
-            self._state.divergence.members = drifted
+
+    def _editors(self) -> set[str]:
+        """Return the members whose scripts have changed more weights since the last step than another has.
+
+        All members may have changed some, because a script may clamp a weight after each step.
+        """
+        quorums = self._quorums
+        if quorums.revision < 1:
+            return set()
+        own = msgspec.json.encode((quorums.settings.replica_id, self._weights.num_changed()))
+        changed: Counter[str] = Counter()
+        for part in quorums.connections.votes.all_gather(own):
+            member, count = msgspec.json.decode(part, type=tuple[str, int])
+            changed[member] += count
+        fewest = min(changed.values())
+        return {member for member, count in changed.items() if count > fewest}
 
     def _gather(self, *, finite: bool = True) -> list[HeldState]:
         """Return the hash of each member's parameters and optimizer state, in rank order."""

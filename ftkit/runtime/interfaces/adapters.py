@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from ftkit.core.role import Role
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.trained_weights import Edits, TrainedWeights
 from ftkit.runtime.interfaces.base import StepInterface
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.objects import Stateful
@@ -27,9 +28,11 @@ class AdapterInterface(StepInterface):
         copies: Copies,
         standing: Standing,
         writer: Writer,
+        weights: TrainedWeights,
     ) -> None:
         super().__init__(driver, step, state, copies)
         self._writer = writer
+        self._weights = weights
         self.reports_validation = False
         self.join = driver.join
         self.ask = step.ask
@@ -74,9 +77,17 @@ class AdapterInterface(StepInterface):
         """Promise to report all validation batches, and to repeat the validation after a resume."""
         self.reports_validation = True
 
-    def begin_validation(self) -> None:
-        """Remember the state from which a resume repeats the validation, until `end_validation`."""
-        self._on_validation(is_batch=False)
+    def begin_validation(self, edits: Edits, *, declines: Callable[[bool], bool] | None = None) -> None:
+        """Remember the state from which a resume repeats the validation, until `end_validation`.
+
+        Args:
+            edits: what the adapter knows about the script's changes to the weights since the last step.
+            declines: learns whether the model holds other weights than the trained ones. If it returns
+                True, which it must do on all ranks or on none, the state of an earlier call stays.
+        """
+        self._weights.accept(edits)
+        if declines is None or not declines(self._weights.are_replaced()):
+            self._on_validation(is_batch=False)
 
     def before_validation_batch(self) -> None:
         """Let a replica that wants to leave save now. Call this outside of any forward pass."""

@@ -41,7 +41,7 @@ class Divergence:
         Model wrappers check whether the forward pass modifies these parameters.
         """
         self.members: Sequence[str] = ()
-        """The ids of the replicas whose state had diverged when training ended. They write no checkpoint."""
+        """The ids of the replicas whose final state is not the trained one. They write no checkpoint."""
         self._differing: list[str] = []
 
     def excuse(self, parameter: torch.Tensor) -> None:
