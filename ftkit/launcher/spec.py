@@ -98,7 +98,7 @@ class LaunchSpec:
     logs: RankLogs | None = None
     log_dir: Path | None = None
     standby: tuple[str, ...] | None = None
-    """The modules that a standby process imports in addition to torch. None disables standby processes.
+    """The modules that a standby process imports after its fork. None disables standby processes.
 
     A standby process does its imports in advance, and then waits to replace a failed rank.
     """

@@ -1,12 +1,12 @@
 """Keep a spare process for each rank, so that a restart does not have to import torch again.
 
 The spare process is called a standby. It runs `standby_rank.py`, which imports torch and then waits. Each
-start of a rank goes through a standby, which first forks its successor, so the modules are imported once.
+start of a rank goes through a standby, which has forked its successor, so torch is imported once.
 
-If a fork is not safe (`forking.py`), the launcher starts new standbys when the replica group trains again.
-Their imports therefore do not slow down the group's own start.
+If there is no successor, as after an upgrade of torch, the launcher starts new standbys when the replica
+group trains again. Their imports therefore do not slow down the group's own start.
 
-Such a standby pauses its imports while all cores are busy, unless a rank fails meanwhile.
+A standby pauses its imports while all cores are busy, unless a rank fails meanwhile.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ _CHANGING = (
 )
 """The variables that may differ from one start of a group to the next."""
 _SET_CHILD_SUBREAPER = 36
-_ANSWER_BYTES = 4096
 
 
 class _Standby(NamedTuple):
@@ -46,17 +45,17 @@ class Standbys:
         self._spec = spec
         self._waiting: dict[int, _Standby] = {}
         """Maps each rank to the standby that waits to replace it, or that is about to be forked."""
+        self._successors: dict[int, _Standby] = {}
+        """Maps each rank to the standby after that one, which may not have been forked yet."""
         self._num_ranks = 0
         """The number of ranks that the replica group had when its standbys were started.
 
         The value is 0 if no standbys were started since the group's last restart.
         """
         self._node: str | None = None
-        """The node rank with which the standbys have imported the user's modules, if that matters."""
-        self._imported_with: dict[str, str] | None = None
-        """The lasting variables of the standbys, or None if they lack the user's modules."""
-        self._objection = ""
-        """Why the standbys cannot be forked, once the user has been told."""
+        """The node rank with which the standbys import the user's modules, if there are any."""
+        self._imported_with: dict[str, str] = {}
+        """The lasting variables of the standbys."""
 
     @property
     def are_due(self) -> bool:
@@ -73,39 +72,45 @@ class Standbys:
         A spare host does not know its ranks yet, so its standbys `fit_any_node`. They leave out the user's
         modules, because some read `RANK` when they are imported.
         """
-        self._node = None if fit_any_node else environments[0].get("GROUP_RANK")
-        self._imported_with = None if fit_any_node and self._spec.standby else _lasting(environments[0])
+        self._imported_with = _lasting(environments[0])
         self._num_ranks = len(environments)
         try:
             self._directory = os.stat(".")
             for rank, env in enumerate(environments):
-                self._waiting[rank] = self._create(env, () if fit_any_node else self._spec.standby or ())
+                self._waiting[rank] = self._create(env)
+            ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # The successors become our children.
+            for rank, env in enumerate(environments):
+                self._prepare(rank, env, () if fit_any_node else self._spec.standby or ())
         except OSError as error:
             return [f"could not start a standby: {error}"]
         return []
 
-    def _create(self, env: Mapping[str, str], modules: Sequence[str]) -> _Standby:
+    def _create(self, env: Mapping[str, str]) -> _Standby:
         python, *script = self._spec.argv
         if script[0] != "-m":
             os.stat(script[0])  # See `start_rank`.
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            argv = [python, "-c", _CODE, ",".join(modules), *script]
+            argv = [python, "-c", _CODE, *script]
             return _Standby(
                 start_rank(argv, env, stdin=theirs.fileno(), merged=self._spec.logs is None), ours
             )
 
+    def _prepare(self, rank: int, env: Mapping[str, str], modules: Sequence[str]) -> None:
+        """Tell a rank's standby which modules to import, and give it the streams for its successor."""
+        self._node = env.get("GROUP_RANK") if modules else None
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        pipes = [os.pipe() for _ in range(1 if self._spec.logs is None else 2)]
+        output, *errors = (open(read, encoding="utf-8", errors="replace") for read, _ in pipes)  # noqa: SIM115
+        self._successors[rank] = _Standby(Adopted(output, errors[0] if errors else None), ours)
+        with theirs, contextlib.ExitStack() as sent:
+            for _, written in pipes:
+                sent.callback(os.close, written)
+            streams = [theirs.fileno(), pipes[0][1], pipes[-1][1]]
+            socket.send_fds(self._waiting[rank].orders, [_message(env, modules)], streams)
+
     def check(self) -> list[str]:
         """Take in the forked standbys, forget those that have exited, and return messages for the user."""
-        for process, orders in self._waiting.values():
-            if not process.pid and select.select([orders], [], [], 0)[0]:
-                answer = orders.recv(_ANSWER_BYTES).decode(errors="replace")
-                if not answer.isdecimal():  # New standbys are then due.
-                    self.stop()
-                    is_news = answer not in ("", self._objection)
-                    self._objection = answer or self._objection
-                    return [f"each standby imports its modules anew, because {answer}"] * is_news
-                process.pid = int(answer)
         messages = []
         for rank in [rank for rank, one in self._waiting.items() if one.process.poll() is not None]:
             standby = self._waiting.pop(rank)
@@ -115,8 +120,10 @@ class Standbys:
             lines = ["no output"]
             with contextlib.suppress(OSError):
                 lines += os.read(errors.fileno(), 1 << 16).decode(errors="replace").splitlines()
-            _close(standby)
+            _end(standby, *filter(None, [self._successors.pop(rank, None)]))
             messages.append(f"the standby of rank {rank} has exited, so a restart will be slow: {lines[-1]}")
+        if not all(map(_take_in, self._waiting.values())):
+            self.stop()  # New standbys are then due.
         return messages
 
     def release(self, environments: Sequence[Mapping[str, str]]) -> dict[int, Child]:
@@ -130,18 +137,15 @@ class Standbys:
         if not self._fit(environments):
             self.stop()
             self.start([with_early_keeper(env) for env in environments])
-        forks = len(self._waiting) == len(environments) and self._imported_with == _lasting(environments[0])
-        ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # The successors become our children.
         released = {}
-        for rank, standby in [*self._waiting.items()]:
-            order = json.dumps({k: v for k, v in environments[rank].items() if k in _CHANGING}).encode()
-            with contextlib.suppress(OSError), contextlib.ExitStack() as sent:
-                successor, streams = self._successor(sent)
-                socket.send_fds(standby.orders, [order], streams if forks else [])
-                standby.orders.close()
-                released[rank] = standby.process
-                self._waiting[rank] = successor
-        if not forks or len(released) < len(environments):
+        for rank in [*self._successors]:  # Only a standby that has been prepared can take the order.
+            with contextlib.suppress(OSError):
+                self._waiting[rank].orders.send(_message(environments[rank]))
+                self._waiting[rank].orders.close()
+                released[rank] = self._waiting[rank].process
+                self._waiting[rank] = self._successors.pop(rank)
+                self._prepare(rank, environments[rank], self._spec.standby)
+        if len(released) < len(environments) or self._imported_with != _lasting(environments[0]):
             self.stop()
         return released
 
@@ -158,31 +162,35 @@ class Standbys:
             return bool(is_ready and is_same and here.st_nlink and os.path.samestat(here, self._directory))
         return False
 
-    def _successor(self, sent: contextlib.ExitStack) -> tuple[_Standby, list[int]]:
-        """Return a standby that is yet to be forked, and its standard streams, which `sent` closes."""
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        sent.enter_context(theirs)
-        pipes = [os.pipe() for _ in range(1 if self._spec.logs is None else 2)]
-        for _, written in pipes:
-            sent.callback(os.close, written)
-        output, *errors = (open(read, encoding="utf-8", errors="replace") for read, _ in pipes)  # noqa: SIM115
-        streams = [theirs.fileno(), pipes[0][1], pipes[-1][1]]
-        return _Standby(Adopted(output, errors[0] if errors else None), ours), streams
-
     def stop(self) -> None:
         """Kill the standbys. One that is yet to be forked exits when it finds its socket closed."""
-        discard(*(one for one, _ in self._waiting.values() if one.pid and one.poll() is None))
-        for standby in self._waiting.values():
-            _close(standby)
+        _end(*self._waiting.values(), *self._successors.values())
         self._waiting = {}
+        self._successors = {}
         self._num_ranks = 0
+
+
+def _message(env: Mapping[str, str], modules: Sequence[str] = ()) -> bytes:
+    return json.dumps([{name: env[name] for name in _CHANGING if name in env}, modules]).encode()
 
 
 def _lasting(env: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if name not in (*_CHANGING, KEEPER_AHEAD)}
 
 
-def _close(standby: _Standby) -> None:
-    for end in (standby.orders, standby.process.stdout, standby.process.stderr):
-        if end is not None:
-            end.close()
+def _take_in(standby: _Standby) -> bool:
+    """Read the process id of a standby that has been forked. Return False if it never will be."""
+    if not standby.process.pid and select.select([standby.orders], [], [], 0)[0]:
+        with contextlib.suppress(OSError, ValueError):
+            standby.process.pid = int(standby.orders.recv(select.PIPE_BUF))
+        return bool(standby.process.pid)
+    return True
+
+
+def _end(*standbys: _Standby) -> None:
+    known = [one.process for one in standbys if _take_in(one) and one.process.pid]
+    discard(*(process for process in known if process.poll() is None))
+    for standby in standbys:
+        for end in (standby.orders, standby.process.stdout, standby.process.stderr):
+            if end is not None:
+                end.close()

@@ -154,8 +154,8 @@ def test_a_killed_or_drained_replica_returns_while_its_neighbour_trains(node, st
 
     def standbys():
         siblings = children_of(parent_of(pids("trainer-0")[0]))
-        # Each of the two ranks has begun as a standby, and has forked the next one.
-        return sum(contains(pid, "cmdline", "standby_rank") for pid in siblings) == 4
+        # Each of the two ranks has begun as a standby, and has forked the next one, which has forked another.
+        return sum(contains(pid, "cmdline", "standby_rank") for pid in siblings) == 6
 
     eventually(lambda: pids("trainer-0") and pids("trainer-1") and standbys(), "both replicas train", 90)
     os.kill(pids("trainer-1")[0], signal.SIGKILL)

@@ -29,8 +29,8 @@ import torch
 import ftkit
 from ftkit.lab.port import probe, torch_inside
 from ftkit.lab.port.variables import LIBRARY
+from ftkit.launcher.imported import script_folder
 from ftkit.launcher.outcome import shell_code
-from ftkit.launcher.standby_rank import use_script_path
 
 
 def _sources(module: str) -> list[Path]:
@@ -107,7 +107,7 @@ def _become_rank(connection: socket.socket) -> None:
 def serve() -> None:
     """Serve the socket on the standard input while the check runs. Return only in a rank's process."""
     _, _, check, *sys.argv = sys.argv
-    use_script_path()
+    sys.path[0] = script_folder()
     with socket.socket(fileno=0) as listener:
         torch_inside.import_compiler()
         known = {*sys.modules}

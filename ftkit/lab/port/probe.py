@@ -53,7 +53,8 @@ from ftkit.lab.port.records import (
 from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
 from ftkit.lab.port.variables import LIBRARY, all_objects, is_called_from
-from ftkit.launcher.standby_rank import run_script, use_script_path
+from ftkit.launcher.imported import script_folder
+from ftkit.launcher.standby_rank import run_script
 from ftkit.manager import (
     Manager,
     adapter_interface,
@@ -365,7 +366,7 @@ def main() -> None:
     recorder = (UpdateRecorder if plan.kind is RunKind.REFERENCE else Probe)(plan, process, log)
     recorder.install()
     _watch_files(folder, recorder)
-    use_script_path()
+    sys.path[0] = script_folder()
     try:
         run_script()
     except BaseException as error:
