@@ -30,8 +30,9 @@ from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
+from ftkit.config.secrecy import without_secrets
 from ftkit.config.torchft import follow_lighthouse, with_torchft
-from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
+from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd, with_etcd
 from ftkit.launcher.gpus import need_gpus

@@ -18,8 +18,8 @@ from types import ModuleType
 
 from ftkit.cli.short_help import add_help
 from ftkit.config import debugging
+from ftkit.config.secrecy import without_secrets
 from ftkit.config.settings import given
-from ftkit.config.values import without_secrets
 from ftkit.errors import ConfigError, EtcdError, FtkitError
 from ftkit.telemetry.logs import Origin, json_origin, plain, use_json
 

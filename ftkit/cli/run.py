@@ -53,6 +53,7 @@ from ftkit.config import (
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, run_of
+from ftkit.config.secrecy import without_secrets
 from ftkit.config.settings import given
 from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import (
@@ -62,7 +63,6 @@ from ftkit.config.values import (
     is_loopback,
     read_bool,
     whole,
-    without_secrets,
 )
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import is_free

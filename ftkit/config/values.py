@@ -17,6 +17,7 @@ from contextlib import suppress
 from datetime import timedelta
 from urllib.parse import urlsplit
 
+from ftkit.config.secrecy import without_password as without_password
 from ftkit.core.checkpoints import AUTO
 from transport.durations import seconds_of
 
@@ -35,7 +36,6 @@ OFF = ("off", "none", "never", "no", "false")
 
 _PADDING = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
 _QUOTES = {'"': '"', "'": "'", "\u201c": "\u201d", "\u2018": "\u2019"}
-_SECRET_WORD = "(?:pass|pwd|token|secret|user)"
 
 
 def trim(text: str) -> str:
@@ -267,31 +267,6 @@ def write(value: object) -> str:
     if isinstance(value, float):
         return repr(int(value) if value.is_integer() else value)
     return ",".join(value) if isinstance(value, (list, tuple)) else str(value)
-
-
-def without_password(text: str) -> str:
-    """Replace the credentials in a URL with asterisks, so that the URL can be shown in a message.
-
-    This hides the user and password before the `@`. It also hides query values such as `token=...`. The URL
-    does not need a scheme.
-    """
-    text = re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", text)
-    return re.sub(rf"(?is)({_SECRET_WORD}\w*=).*", r"\1***", text)
-
-
-def without_secrets(words: Iterable[str]) -> str:
-    """Format a command line for a message, and mask the passwords and tokens in it."""
-    flag = r"(?i)--?[\w-]*(?:password|passwd|[-_]pass|pwd|token|secret|user|api[-_]key)"
-    shown = []
-    secret = False
-    for word in words:
-        name, equals, value = word.partition("=") if word.startswith("-") else ("", "", word)
-        if secret or (equals and re.fullmatch(flag, name)):
-            shown.append("***" if secret else f"{name}=***")
-        else:
-            shown.append(name + equals + (without_password(value) if re.search(":.*@", value) else value))
-        secret = re.fullmatch(flag, word) is not None
-    return " ".join(shown)
 
 
 def unknown(name: str, known: Iterable[str]) -> str:

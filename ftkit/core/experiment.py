@@ -5,6 +5,9 @@ answers all three questions, and each `judge_` function only chooses the identit
 
 The replicas of one job may have different arguments, and two experiments may have the same. The answer
 therefore depends both on what differs and on what ties the two starts together. `RULE` is that table.
+
+A script may instead declare its experiment with `config`. Two equal declarations are the same experiment
+whatever ties them, and different ones are not, unless `RULE` admits one to a live job.
 """
 
 from __future__ import annotations
@@ -12,16 +15,20 @@ from __future__ import annotations
 import enum
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from ftkit.core.declaration import Declaration, other_keys
+
 DIRECTORY = "checkpoint_dir"
 """The name of the fact that holds that setting."""
 IN_EARLIER_TRAINING = "to finish the previous training run"
 """The end of the reason for which a replica waits before its script's next training."""
+REVISION = 1
+"""The revision of the way in which `command`, `facts` and `files` are computed. ftkit 0.8 has 0."""
 _MOST_NAMED = 5
 
 
@@ -45,15 +52,22 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     trial: str = ""
     """A hash of the parameters that a search has chosen for this training."""
     command: str = ""
-    """A hash of the script's name, its arguments and the checkpoint directory. ftkit 0.7 has no `facts`."""
+    """A hash of the whole command, unless that may hold a secret. ftkit 0.7 has no `facts`."""
+    config: Declaration | None = None
+    """What the script has declared. Nothing is then inferred from its command."""
+    first_config: str = ""
+    """A hash of the declaration for the first training of this process, if it had one."""
     facts: dict[str, str] = {}
     """A hash of each argument, of each variable that the script names, and of similar facts, by name."""
     files: dict[str, str] = {}
-    """A hash of the script and of each configuration file among its arguments, by the file's name."""
+    """A hash of the script and of each configuration file among its arguments, by the file's path."""
     options: dict[str, str] = {}
     """The optimizers' hyperparameters, as the script has set them."""
     series: str = ""
     """An id that a replica draws if it finds no peer, and that the replicas that join it take over."""
+    revision: int = 0
+    former: Experiment | None = None
+    """This start as revision 0 describes it. That has fast hashes of secrets, so it must never be stored."""
 
 
 class Relation(enum.IntEnum):
@@ -76,7 +90,7 @@ class Tie(enum.Enum):
 
 
 RULE = {
-    # The columns: nothing differs; an argument, a variable or a file differs; a hyperparameter differs.
+    # The columns: nothing differs; an argument, a variable or a file differs; an option or a key differs.
     Tie.ALONE: (Relation.OTHER, Relation.OTHER, Relation.OTHER),
     Tie.DECLARED: (Relation.SAME, Relation.SAME, Relation.UNKNOWN),
     Tie.RIVALS: (Relation.UNKNOWN, Relation.OTHER, Relation.OTHER),
@@ -101,7 +115,7 @@ def short_hash(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
 
 
-def compare(ours: Experiment, theirs: Experiment | None) -> ExperimentVerdict:
+def compare(ours: Experiment, theirs: Experiment | None, *, is_live: bool = False) -> ExperimentVerdict:
     """Return whether `ours` is the same experiment as `theirs`, which is None if it was not recorded."""
     if theirs is None:
         return ExperimentVerdict(
@@ -110,6 +124,10 @@ def compare(ours: Experiment, theirs: Experiment | None) -> ExperimentVerdict:
     tie = _tie(ours, theirs)
     options = other_options(ours, theirs)
     facts = _other_facts(ours, theirs)
+    have_configs = ours.config is not None and theirs.config is not None
+    # A command with --standalone must have no peers, even if they train the same.
+    if have_configs and not (options or facts or (is_live and tie is Tie.ALONE)):
+        return ExperimentVerdict(Relation.SAME, "", tie, theirs)
     reasons = options[:1]
     if facts:
         more = f" and {len(facts) - _MOST_NAMED} more" if facts[_MOST_NAMED:] else ""
@@ -122,7 +140,9 @@ def compare(ours: Experiment, theirs: Experiment | None) -> ExperimentVerdict:
         reasons += [
             "it is another trial" if _is_other_trial(ours, theirs) else "one of them has --standalone"
         ]
-    relation = RULE[tie][2 if options else bool(facts)]
+    column = 2 if options or have_configs else bool(facts)
+    # Only a live job admits another declaration, because a rolling update may be under way.
+    relation = Relation.OTHER if have_configs and not is_live else RULE[tie][column]
     return ExperimentVerdict(
         relation, "; ".join(reasons) or ("" if relation is Relation.SAME else tie.value), tie, theirs
     )
@@ -135,10 +155,12 @@ def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment
     """
     if not peers:
         return ExperimentVerdict(Relation.SAME)
+    if ours.config is not None:  # A peer that is still in another training has declared only that one.
+        peers = [peer for peer in peers if peer.training == ours.training] or peers
     if before is None or before.series not in [peer.series for peer in peers]:
-        return _closest(ours, peers)
+        return _closest(ours, peers, is_live=True)
     ours = replace(ours, is_named=True)  # The job knows this name.
-    verdict = _closest(ours, peers)
+    verdict = _closest(ours, peers, is_live=True)
     if verdict.relation is Relation.OTHER and ours.run_id and ours.run_id == before.run_id:
         return verdict._replace(relation=Relation.UNKNOWN)  # The job has admitted this run before.
     return verdict
@@ -155,18 +177,19 @@ def judge_finished(
     """
     if before is None or before.series != last.series:
         # A host's name may be new in each start, so a run id vouches only for a replica with a fixed name.
-        return compare(ours if ours.has_named_replica else _undeclared(ours), _undeclared(last))
+        return compare(ours if ours.has_named_replica else _without_run(ours), _without_run(last))
     has_same_run = bool(ours.run_id) and ours.run_id == before.run_id
     if _has_same_launcher(ours, before) or (has_same_run and not has_ended):
         return compare(ours, before)._replace(relation=Relation.SAME)  # The run has asked for this restart.
     if has_ended:
-        return compare(replace(_undeclared(ours), is_named=ours.has_named_job), _undeclared(before))
+        return compare(replace(_without_run(ours), is_named=ours.has_named_job), _without_run(before))
     return _closest(replace(ours, is_named=True), [before, last])
 
 
 def judge_checkpoint(ours: Experiment, stored: Experiment | None) -> ExperimentVerdict:
     """Compare a start with the one that has written a checkpoint into its directory."""
-    return compare(for_checkpoint(ours), stored)
+    former = ours.former and for_checkpoint(ours.former)
+    return compare(replace(for_checkpoint(ours), former=former), stored)
 
 
 def for_checkpoint(own: Experiment) -> Experiment:
@@ -177,9 +200,11 @@ def for_checkpoint(own: Experiment) -> Experiment:
         launch=f"{own.launch}/{own.training}" if own.launch else "",
         is_named=True,
         trial=own.trial,
+        config=own.config,
         facts=facts | {"the number of earlier trainings in its process": str(own.training)},
         files=own.files,
         options=own.options,
+        revision=own.revision,
     )
 
 
@@ -201,11 +226,11 @@ def other_options(ours: Experiment, theirs: Experiment) -> list[str]:
     ]
 
 
-def _closest(ours: Experiment, others: Sequence[Experiment]) -> ExperimentVerdict:
-    return min((compare(ours, other) for other in others), key=lambda verdict: verdict.relation)
+def _closest(ours: Experiment, others: Sequence[Experiment], *, is_live: bool = False) -> ExperimentVerdict:
+    return min((compare(ours, one, is_live=is_live) for one in others), key=lambda verdict: verdict.relation)
 
 
-def _undeclared(one: Experiment) -> Experiment:
+def _without_run(one: Experiment) -> Experiment:
     return replace(one, has_given_run=False)
 
 
@@ -239,18 +264,22 @@ def _spans_job(one: Experiment) -> bool:
 
 
 def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
+    if ours.config is not None or theirs.config is not None:
+        if ours.training == theirs.training:
+            return other_keys(ours.config, theirs.config)
+        # A restarted script runs from the top, and reaches the other's training later.
+        return ["the config of its first training"] * (ours.first_config != theirs.first_config)
+    if ours.former is not None and not theirs.revision:  # Only a slow hash is the same in both revisions.
+        ours = replace(ours.former, facts=ours.former.facts | dict(ours.facts.items() & theirs.facts.items()))
     if ours.facts and theirs.facts:
-        found = _differing(ours.facts, theirs.facts, ours.facts | theirs.facts)
+        found = [name for name in ours.facts | theirs.facts if ours.facts.get(name) != theirs.facts.get(name)]
     else:
         is_same = not theirs.command or ours.command == theirs.command
         found = [] if is_same else ["its script, arguments or checkpoint_dir"]
     # A file that only one of them has may be the script's output.
-    shared = {name: "" for name in ours.files if name in theirs.files}
-    return found + [f"the file {name}" for name in _differing(ours.files, theirs.files, shared)]
-
-
-def _differing(ours: Mapping[str, str], theirs: Mapping[str, str], names: Mapping[str, str]) -> list[str]:
-    return [name for name in names if ours.get(name) != theirs.get(name)]
+    return found + [
+        f"the file {name}" for name, own in ours.files.items() if theirs.files.get(name, own) != own
+    ]
 
 
 def _start_of(ours: Experiment, theirs: Experiment) -> str:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ftkit.core.declaration import cure
 from ftkit.core.exits import Kind
 from ftkit.core.experiment import (
     Experiment,
@@ -39,7 +40,7 @@ logger = logging.getLogger(__name__)
 _COMPARED = 3
 """The number of members with which a replica is compared. Each of them has been compared with others."""
 _APART = "give it its own job name (FTKIT_JOB), and its own checkpoint_dir if it has one"
-_LATE = "%s trains nothing, because its run has finished, although %s. If it is another experiment, %s"
+_LATE = "%s trains nothing, because its run has finished, although %s. If it is another experiment, %s%s"
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -70,11 +71,13 @@ def _at_end(kv: KV | None, finished: KV | None) -> Experiment | None:
     return entry.latest if kv.mod_revision < finished.mod_revision else entry.at_end
 
 
-def _how_to_declare(own: Experiment, verdict: ExperimentVerdict) -> str:
+def _how_to_settle(own: Experiment, verdict: ExperimentVerdict) -> str:
     """Return the change that ends the doubt about a replica."""
     assert verdict.theirs is not None, "a member was compared"
     if other_options(own, verdict.theirs):
         return "give all replicas the same hyperparameters"
+    if own.config is not None:
+        return "give all replicas the same config, and name the keys that may differ in config_exclude_keys"
     if verdict.theirs.run_id:
         return f"set FTKIT_RUN_ID={shlex.quote(verdict.theirs.run_id)}"
     return "give all replicas the same FTKIT_RUN_ID"
@@ -97,6 +100,7 @@ class Experiments:
         self._etcd = etcd
         self._keys = keys
         self._own = replace(own, series=uuid.uuid4().hex)
+        self._stored = replace(self._own, former=None)
         self._lease = lease
         self.write: Put | None = None
         """The write of this replica's key, once it is compared. It takes place when the replica registers."""
@@ -122,7 +126,7 @@ class Experiments:
             at_end = _at_end(stored, finished)
             if finished is not None and (end := decode("finished", finished.key, finished.value)):
                 self._end = _End(end, _at_end(self._etcd.get(self._keys.trained + end.by), finished), at_end)
-            entry = _Entry(replace(self._own, series=peers[0].series), at_end)
+            entry = _Entry(replace(self._stored, series=peers[0].series), at_end)
             self.write = Put(self._keys.trained + name, encode(entry))
         return "" if self.write else "waiting for a lease from etcd"
 
@@ -142,12 +146,12 @@ class Experiments:
         verdict = judge_finished(self._own, last, end.before, has_ended=has_ended)
         if verdict.relation is Relation.SAME:
             if verdict.why:
-                logger.warning(_LATE, name, verdict.why, _APART)
+                logger.warning(_LATE, name, verdict.why, _APART, cure(self._own.config))
             return None
         return JobMismatch(
             f"{name} has trained nothing, because job {self._keys.job!r} has already finished. To train, "
             "set a new run id (FTKIT_RUN_ID), and a new checkpoint_dir unless the finished training should "
-            f"go on. This seems to be a new run: {verdict.why}"
+            f"go on. This seems to be a new run: {verdict.why}{cure(self._own.config)}"
         )
 
     def _act_on(self, verdict: ExperimentVerdict) -> None:
@@ -157,12 +161,13 @@ class Experiments:
             raise JobMismatch(
                 f"{name} cannot join job {job!r}, which seems to be another experiment: {verdict.why}. If it "
                 f"is, {_APART}. If it is a replica of that job, {_how_to_join(verdict)}"
+                f"{cure(self._own.config)}"
             )
         if verdict.relation is Relation.UNKNOWN:
             self.doubt = (
                 f"{name} joins job {job!r} and takes its weights and hyperparameters, although "
                 f"{verdict.why}. If it is another experiment, stop it, and {_APART}. If it is a replica of "
-                f"that job, {_how_to_declare(self._own, verdict)}"
+                f"that job, {_how_to_settle(self._own, verdict)}{cure(self._own.config)}"
             )
 
     def _names(self) -> list[str]:
@@ -182,5 +187,5 @@ class Experiments:
     def _first(self, lease: int) -> Experiment:
         """Return the experiment of the first of the replicas that start together, which may be this one."""
         key = self._keys.setup + "first"
-        answer = self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(self._own)), lease)])
-        return (_entry(answer.found.get(key)) or _Entry(self._own)).latest
+        answer = self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(self._stored)), lease)])
+        return (_entry(answer.found.get(key)) or _Entry(self._stored)).latest

@@ -1,6 +1,7 @@
 """Describe what this process has been asked to train, for a comparison with a job or a checkpoint.
 
-The description holds the optimizers' hyperparameters, and hashes of the following:
+The description holds the optimizers' hyperparameters, and the script's declaration. For a script that
+declares nothing, it holds hashes of the following instead:
 
 * Each argument.
 * The script, and each Python, YAML, TOML, JSON or similar file that an argument names. Of a file over 1 MiB,
@@ -10,33 +11,36 @@ The description holds the optimizers' hyperparameters, and hashes of the followi
 
 A credential, such as `--api-key` or `HF_TOKEN`, may be renewed during a run, so its value is left out. A name
 that might mean either, such as `--eos-token`, counts. Its value gets a slow hash, as a stored password does.
+
+That inference is frozen. No further special case would make it right, and a declaration cures each of them.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
 import socket
 import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 import torch
+from msgspec.structs import replace
 
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config import REPLICA_INDEX, Settings, child_environment, is_set, launch_pipe, own_run
 from ftkit.config.paths import escape_path
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, is_placed
-from ftkit.config.scrub import names_secret
-from ftkit.core.experiment import DIRECTORY, Experiment, short_hash
+from ftkit.config.secrecy import attach_secrets, is_credential, may_hold_secret, stored_hash
+from ftkit.core.experiment import DIRECTORY, REVISION, Experiment, short_hash
 from ftkit.errors import StorageError
+from ftkit.runtime.start_folder import start_folders
 from ftkit.runtime.state.hyperparameters import as_constructed
 from ftkit.runtime.state.trainings import Training
 
-_LONGEST = 60
+_Files = dict[str, tuple[int, bytes]]
 _CONFIGURATIONS = {".py", ".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg"}
 _READ_BYTES = 1 << 20
 """How much of a file is compared, together with its size. A larger file is data, not a configuration."""
@@ -54,13 +58,6 @@ _OF_THE_PLACE = re.compile(
     r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_"
 )
 """The variables that say where and how a process runs. Any other variable may decide what it trains."""
-_CREDENTIAL = re.compile(
-    r"(?i)(?:passw(?:or)?d|passphrase|secret|credentials?"
-    r"|(?<![a-z])(?:api|access|auth|bearer|private|secret|session|hf|hub|wandb)[-_.]?(?:token|key)(?:[-_]id)?)$"
-)
-"""The end of a name whose value can only be a credential."""
-_SLOW_ROUNDS = 600_000
-"""The rounds of PBKDF2 for a value that may be a secret. They take about a tenth of a second."""
 
 
 def own_experiment(
@@ -68,16 +65,8 @@ def own_experiment(
 ) -> Experiment:
     """Return this replica's experiment. Call this before the replica receives any state."""
     environ = child_environment()
-    script, *arguments = sys.argv or [""]
-    files = _read_files(sys.argv)
     has_named_replica = _has_named_replica(settings)
-    facts = {
-        "the script's name": Path(script).name,
-        DIRECTORY: settings.checkpoint_dir,
-        **_named_arguments(arguments),
-        **_named_variables([content for _, content in files.values()], environ),
-    }
-    return Experiment(
+    own = Experiment(
         replica_id=settings.replica_id,
         run_id=own_run(settings.run_id).id,
         has_given_run=bool(settings.run_id),
@@ -89,11 +78,40 @@ def own_experiment(
         is_placed=is_placed(environ, settings.replica_id),
         training=training.index,
         trial=training.trial,
-        command=short_hash([Path(script).name, *arguments, settings.checkpoint_dir]),
-        facts={name: _hash(name, value) for name, value in facts.items()},
-        files={name: short_hash(found) for name, found in files.items()},
-        options={name: _short(text) for name, text in as_constructed(optimizers).items()},
+        first_config=training.first_config,
+        options=as_constructed(optimizers),
+        revision=REVISION,
     )
+    if training.declaration is not None:  # The one fact makes ftkit 0.8 see a difference.
+        return replace(own, config=training.declaration, facts={"config": short_hash(training.declaration)})
+    script, *arguments = sys.argv or [""]
+    files = _read_files(start_folders())
+    facts = _facts(settings, attach_secrets(arguments), files)
+    command = [Path(script).name, *arguments, settings.checkpoint_dir]
+    # ftkit 0.8 has looked only in the current folder, and has kept only the last of two files with one name.
+    by_name = {Path(path).name: found for path, found in _read_files([Path()]).items()}
+    former = replace(
+        own,
+        command=short_hash(command),
+        facts={name: short_hash(value) for name, value in _facts(settings, arguments, by_name).items()},
+        files={name: short_hash(found) for name, found in by_name.items()},
+    )
+    return replace(
+        own,
+        command="" if may_hold_secret(repr(command)) else former.command,
+        facts={name: stored_hash(name, value) for name, value in facts.items()},
+        files={path: short_hash(found) for path, found in files.items()},
+        former=former,
+    )
+
+
+def _facts(settings: Settings, arguments: Sequence[str], files: _Files) -> dict[str, object]:
+    return {
+        "the script's name": Path(*sys.argv[:1]).name,
+        DIRECTORY: settings.checkpoint_dir,
+        **_named_arguments(arguments),
+        **_named_variables([content for _, content in files.values()], child_environment()),
+    }
 
 
 def _has_named_replica(settings: Settings) -> bool:
@@ -112,7 +130,7 @@ def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:
             name = f"the argument {flag[1] or flag[2]}"
         value = word[flag.end() :] if flag else word
         found[name] += [value] if value else []
-    for name in [*filter(_CREDENTIAL.search, found)]:
+    for name in [*filter(is_credential, found)]:
         if rest := found.pop(name)[1:]:
             found[name] = rest
     return found
@@ -121,39 +139,29 @@ def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:
 def _named_variables(contents: Sequence[bytes], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables whose names occur in the script or its configuration files."""
     names = {name.decode() for content in contents for name in _QUOTED.findall(content)} & environ.keys()
-    kept = (name for name in sorted(names) if not (_OF_THE_PLACE.fullmatch(name) or _CREDENTIAL.search(name)))
+    kept = (name for name in sorted(names) if not (_OF_THE_PLACE.fullmatch(name) or is_credential(name)))
     return {f"the variable {name}": environ[name] for name in kept}
 
 
-def _read_files(words: Sequence[str]) -> dict[str, tuple[int, bytes]]:
-    """Return the size and start of each script or configuration file that one of the words names."""
-    paths = [Path(word.rpartition("=")[2]) for word in words]
+def _read_files(folders: Sequence[Path]) -> _Files:
+    """Return the size and start of the script, and of each configuration file that an argument names."""
+    paths = [Path(word.rpartition("=")[2]) for word in sys.argv]
     found = {}
     # A joiner must not wait for a mount that hangs, so the other files are then left out.
     with suppress(StorageError), limited(GLANCE_S):
         for path in (path for path in paths if path.suffix in _CONFIGURATIONS):
+            # Each host may keep the script elsewhere, so only its name counts.
+            name = (
+                path.name if path is paths[0] else f"./{path}" if path == Path(paths[0].name) else str(path)
+            )
             with suppress(OSError):
-                found[escape_path(path.name)] = request(f"read {path}", partial(_read_file, path))
+                found[escape_path(name)] = request(f"read {path}", partial(_read_file, folders, path))
     return found
 
 
-def _read_file(path: Path) -> tuple[int, bytes]:
-    if not path.is_file():  # Reading a named pipe would take the script's input.
-        raise FileNotFoundError(path)
-    with path.open("rb") as file:
-        return path.stat().st_size, file.read(_READ_BYTES)
-
-
-def _hash(name: str, value: object) -> str:
-    return short_hash(_slow_hash(name, repr(value)) if names_secret(name) else value)
-
-
-@cache  # A search creates a manager for each trial.
-def _slow_hash(name: str, text: str) -> bytes:
-    """Return a hash from which a weak password is expensive to guess."""
-    return hashlib.pbkdf2_hmac("sha256", text.encode(), name.encode(), _SLOW_ROUNDS)
-
-
-def _short(text: str) -> str:
-    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
-    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}... ({digest})"
+def _read_file(folders: Sequence[Path], path: Path) -> tuple[int, bytes]:
+    for place in (folder / path for folder in folders):
+        if place.is_file():  # Reading a named pipe would take the script's input.
+            with place.open("rb") as file:
+                return place.stat().st_size, file.read(_READ_BYTES)
+    raise FileNotFoundError(path)

@@ -8,7 +8,7 @@ import yaml
 from ftkit import config
 from ftkit.cli.main import main
 from ftkit.config import FIELDS, Settings
-from ftkit.config.values import without_secrets
+from ftkit.config.secrecy import without_secrets
 from ftkit.errors import ConfigError
 
 VARIABLES = {

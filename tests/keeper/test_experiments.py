@@ -75,7 +75,7 @@ def test_a_second_array_cannot_take_the_name_of_a_queued_task_unless_it_follows_
     keys.start("a", "0.1", **first)
     keys.start("b", "0.1", **first)
     keys.etcd.revoke(keys.leases.pop())
-    with pytest.raises(JobMismatch, match=r"the argument --data.* set FTKIT_RUN_ID=slurm-1$"):
+    with pytest.raises(JobMismatch, match=r"the argument --data.* set FTKIT_RUN_ID=slurm-1 .*config="):
         keys.start("b", "0.1", **other)
     assert not keys.start("c", "0.1", **other | {"run_id": "slurm-1", "has_given_run": True}).doubt
     assert not keys.start("b", "0.1", **first).doubt

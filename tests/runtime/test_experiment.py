@@ -1,13 +1,16 @@
 """A replica describes its experiment by its arguments, its variables and the contents of its files."""
 
 import os
+import re
+import subprocess
 import sys
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from ftkit.config import Settings
-from ftkit.core.experiment import Relation, compare, short_hash
+from ftkit.core.experiment import Experiment, Relation, compare, for_checkpoint, judge_checkpoint, short_hash
 from ftkit.core.model import Finished, Run
 from ftkit.errors import QuorumTimeout
 from ftkit.runtime.experiment import own_experiment
@@ -19,14 +22,16 @@ SCRIPT = "print(os.environ['DROPOUT'], os.getenv('LOCAL_RANK'), os.getenv('HF_TO
 
 @pytest.fixture
 def describe(tmp_path_factory, monkeypatch):
-    def of(name, words=WORDS, files=None, **variables):
+    def of(name, words=WORDS, files=None, *, moves=False, **variables):
         folder = tmp_path_factory.mktemp(name)
         for file, text in {"train.py": SCRIPT, "run.yaml": "size: ${oc.env:SIZE,3}", **(files or {})}.items():
+            (folder / file).parent.mkdir(exist_ok=True)
             (folder / file).write_text(text)
         os.mkfifo(folder / "input.json")  # Opening it would block.
         settings = Settings.resolve({}, replica_id=name)
         with monkeypatch.context() as patch:
-            patch.chdir(folder)
+            patch.chdir(tmp_path_factory.mktemp("outputs") if moves else folder)
+            patch.setattr(sys.modules["__main__"], "__file__", str(folder / "train.py"), raising=False)
             patch.setattr(sys, "argv", ["train.py", *words.split()])
             for variable, value in variables.items():
                 patch.setenv(variable, value)
@@ -94,6 +99,111 @@ def test_outputs_places_spellings_and_secrets_are_no_differences(describe):
     same = describe("same", words, {"result.json": "{}"}, LOCAL_RANK="3", HF_TOKEN="x", UNREAD="1")
     assert compare(same, first := describe("first")).relation is Relation.SAME
     assert b"hunter" not in msgspec.json.encode(first)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--db-password=hunter2",
+        "--db-url postgresql://me:hunter2@db/runs",
+        "db.url=me:hunter2@db",
+        "--data=https://store/a.tar?sig=hunter2",
+        "--dsn=host=db;Pwd=hunter2",
+        '--storage={"accessKey":"hunter2"}',
+        "--key hunter2",
+        "--api-key hunter2==",
+        "redis://:hunter2@cache",
+    ],
+)
+def test_nothing_that_is_stored_is_a_password_or_a_fast_hash_of_one(describe, words):
+    own = describe("first", words, {"train.py": "os.environ['DB']"}, DB="mysql://me:hunter2@db")
+    stored = msgspec.json.encode([replace(own, former=None), for_checkpoint(own)]).decode()
+    values = {"mysql://me:hunter2@db", *words.split(), words.partition("=")[2]}
+    guesses = [guess for value in values if "hunter2" in value for guess in (value, [value])]
+    assert "hunter2" not in stored
+    assert [guess for guess in guesses if short_hash(guess) in stored] == []
+    assert short_hash(["train.py", *words.split(), None]) not in stored
+
+
+def test_a_command_without_secrets_keeps_the_hash_that_release_0_7_compares(describe):
+    assert describe("first", "--lr 1").command == short_hash(["train.py", "--lr", "1", None])
+
+
+@pytest.mark.parametrize("edited", ["model/default.yaml", "data/default.yaml", "default.yaml"])
+def test_each_of_several_files_with_one_name_counts_in_any_order(describe, edited):
+    words = ["--model model/default.yaml", "--data data/default.yaml", "--base default.yaml"]
+    files = {word.split()[1]: word for word in words}
+    first = describe("first", " ".join(words), files)
+    assert compare(describe("same", " ".join(words[::-1]), files), first).relation is Relation.SAME
+    other = describe("other", " ".join(words), files | {edited: "# changed"})
+    assert compare(other, first).why == f"it differs from first in the file {edited}"
+
+
+MOVES = """
+import os, sys
+os.makedirs("outputs", exist_ok=True)
+os.chdir("outputs")
+from ftkit.runtime.start_folder import start_folders
+print(next((folder / "run.yaml").read_text() for folder in start_folders() if (folder / "run.yaml").exists()))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shell", "program"),
+    [
+        ("exec env -u PWD", "train.py"),
+        ("exec env -u PWD", "./code/../train.py"),
+        ("env -u PWD", "$PWD/train.py"),
+        ("exec", "-m train"),
+    ],
+)
+def test_a_file_is_found_although_the_script_has_changed_folder_before_it_imports_ftkit(
+    tmp_path, program, shell
+):
+    (tmp_path / "code").mkdir()
+    (tmp_path / "train.py").write_text(MOVES)
+    (tmp_path / "run.yaml").write_text("found")
+    ran = subprocess.run(
+        f"{shell} {sys.executable} {program}; true",
+        shell=True,
+        cwd=tmp_path,
+        capture_output=True,
+        check=False,
+    )
+    assert ran.stdout == b"found\n"
+
+
+def test_a_script_that_has_changed_folder_still_compares_its_files(describe):
+    first = describe("first", moves=True)
+    other = describe("other", files={"run.yaml": "size: ${oc.env:SIZE,4}"}, moves=True)
+    assert compare(other, first).why == "it differs from first in the file run.yaml"
+
+
+def as_in_release_0_8(facts, files):
+    """Return the identity that ftkit 0.8.0 has stored for the script of `describe`."""
+    facts = {"the script's name": "train.py", "checkpoint_dir": None, **facts}
+    return Experiment(
+        replica_id="old",
+        facts={name: short_hash(value) for name, value in facts.items()},
+        files={name: short_hash((len(text), text.encode())) for name, text in files.items()},
+    )
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_an_identity_of_release_0_8_means_what_it_has_meant(describe, moves):
+    """It has fast hashes of some secrets, only the last file of a name, and no file after a `chdir`."""
+    words = "--db=x://me:pw@db --key k --a a/run.yaml --b b/run.yaml"
+    files = {"a/run.yaml": "${oc.env:SIZE}", "b/run.yaml": "b"}
+    facts = {f"the argument {flag}": [value] for flag, value in re.findall(r"(--\w+)[ =](\S+)", words)}
+    old = as_in_release_0_8(facts, {} if moves else {"train.py": SCRIPT, "run.yaml": "b"})
+    saved = for_checkpoint(old)
+    same = describe("same", words, files, moves=moves, SIZE="4")
+    assert compare(same, old).relation is judge_checkpoint(same, saved).relation is Relation.SAME
+    other = describe("other", words.replace("@db", "@db2"), files | {"b/run.yaml": "c"}, moves=moves)
+    named = "the argument --db" + ", the file run.yaml" * (not moves)
+    assert compare(other, old).why.endswith(f" in {named}")
+    assert judge_checkpoint(other, saved).why.endswith(f" in {named}")
 
 
 @pytest.mark.parametrize(

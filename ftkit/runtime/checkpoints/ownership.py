@@ -1,8 +1,9 @@
 """Compare this process with the one that has written the checkpoint from which it resumes.
 
-An edit and another experiment look alike, so a difference gets only a warning. If the process then trains
-nothing, it has not done what it was asked to do, and it exits with an error. That is known only at its exit,
-because a later loop or manager may still train.
+If both have declared their experiments, a difference is refused. Otherwise an edit and another experiment
+look alike, so a difference gets only a warning. If the process then trains nothing, it has not done what it
+was asked to do, and it exits with an error. That is known only at its exit, because a later loop or manager
+may still train.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ftkit.checkpoint.limits import GLANCE_S, limited
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.store import Checkpoint
 from ftkit.config import Settings
+from ftkit.core.declaration import cure
 from ftkit.core.experiment import Experiment, Relation, for_checkpoint, judge_checkpoint, other_options
 from ftkit.core.model import Quorum, Record
 from ftkit.errors import FINAL_EXIT, CheckpointDirInUse, FtkitError
@@ -34,7 +36,17 @@ _WRITER = "experiment_of"
 _APART = "give it its own job name (FTKIT_JOB) and checkpoint_dir"
 _DOUBT = AboutResult(
     "this command resumes from the checkpoint in %s, although %s. If it is another experiment, stop it, "
-    f"and {_APART}"
+    f"and {_APART}%s"
+)
+_UNRECORDED = "the checkpoint in %s is taken to be this command's, because %s%s"
+_OF_TRIALS = (
+    "Give each trial its own checkpoint_dir, or set that directory only with FTKIT_CHECKPOINT_DIR or "
+    "--checkpoint-dir"
+)
+_OF_CONFIGS = (
+    f"To train it from the start, {_APART}. If the change is meant to continue this training, also pass the "
+    "old directory as resume_from (--resume-from). If a key does not decide what is trained, name it in "
+    "config_exclude_keys"
 )
 
 _have_trained: set[int] = set()
@@ -66,7 +78,8 @@ class Ownership(Feature):
 
     def check(self, checkpoint: Checkpoint, url: str) -> None:
         """Warn if a checkpoint may belong to another experiment, and raise CheckpointDirInUse if it does."""
-        if (own := self._own()) is None or self._is_left_to(str(checkpoint.info.get(_WRITER))):
+        own = self._own()
+        if own is None or (own.config is None and self._is_left_to(str(checkpoint.info.get(_WRITER)))):
             return
         stored = None
         with suppress(msgspec.ValidationError):
@@ -74,18 +87,19 @@ class Ownership(Feature):
         verdict = judge_checkpoint(own, stored)
         if verdict.relation is Relation.OTHER:
             raise CheckpointDirInUse(
-                f"{url} holds the checkpoints of another experiment: {verdict.why}. Give each trial its own "
-                "checkpoint_dir, or set that directory only with FTKIT_CHECKPOINT_DIR or --checkpoint-dir"
+                f"{url} holds the checkpoints of another experiment: {verdict.why}. "
+                f"{_OF_TRIALS if own.config is None else _OF_CONFIGS}{cure(own.config)}"
             )
         if stored is None:  # A rerun of a finished job of that release has always exited with 0.
-            logger.warning("the checkpoint in %s is taken to be this command's, because %s", url, verdict.why)
+            logger.warning(_UNRECORDED, url, verdict.why, cure(own.config))
         elif verdict.relation is Relation.UNKNOWN:
-            logger.warning(_DOUBT, url, verdict.why)
+            logger.warning(_DOUBT, url, verdict.why, cure(own.config))
             if other_options(for_checkpoint(own), stored) or not self._lacks_its_end(checkpoint):
                 self._refusal = (
                     f"this command has trained nothing, because the checkpoint in {url} already has all its "
                     f"steps, but {verdict.why}. To train it from the start, {_APART}. To run only the rest "
                     "of the script, also pass the old directory as resume_from (--resume-from)"
+                    f"{cure(own.config)}"
                 )
 
     def _is_left_to(self, writer: str) -> bool:

@@ -6,6 +6,7 @@ entries of a parameter group are not compared, because scripts also keep local s
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence, Set
 from functools import cache
 
@@ -16,6 +17,7 @@ from ftkit.runtime.state.digest import WRAP
 
 _KERNEL_CHOICES = {"foreach", "fused", "capturable", "differentiable"}
 """The options that only select a kernel. They may depend on a replica's hardware."""
+_LONGEST = 60
 _NUMBERS = (float, int, np.floating, np.integer)
 
 
@@ -69,7 +71,7 @@ def as_constructed(optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, str
             if groups:
                 for key in _compared(tuple(defaults)):
                     values = _plain((group.get(f"initial_{key}", group.get(key)) for group in groups), True)
-                    found[f"{kind}{key} of {name}"] = ", ".join(map(str, dict.fromkeys(values)))
+                    found[f"{kind}{key} of {name}"] = _short(", ".join(map(str, dict.fromkeys(values))))
     return found
 
 
@@ -84,6 +86,11 @@ def differences(members: Iterable[tuple[str, Mapping[str, str]]]) -> list[str]:
         for name, found in holders.items()
         if len(found) > 1
     ]
+
+
+def _short(text: str) -> str:
+    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return text if len(text) <= _LONGEST else f"{text[:_LONGEST]}... ({digest})"
 
 
 @cache

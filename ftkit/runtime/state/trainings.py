@@ -1,7 +1,8 @@
 """Tell apart the trainings that one process runs in sequence, each with a manager of its own.
 
 A restarted script runs from the top, so a training is known by its position. The trials of an Optuna study
-are the exception: a restart may go on with the next trial, or draw other parameters for the first.
+are the exception: a restart may go on with the next trial, or draw other parameters for the first. The search
+for such a trial is only a fallback for scripts that declare nothing.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from ftkit.config import Settings, own_run
+from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Kind, kind_of_exception
 from ftkit.core.experiment import short_hash
 from ftkit.core.model import Run
@@ -26,6 +28,7 @@ _counts: Counter[tuple[str, ...]] = Counter()
 
 A third part of the key restricts the count to one trial, or to all trials if it is empty.
 """
+_first_configs: dict[tuple[str, str], str] = {}
 _interrupted: dict[tuple[str, str], tuple[str, bool]] = {}
 """The exception that has ended the last manager, and whether its training counts as over."""
 _BEGINS = (
@@ -41,12 +44,18 @@ _CONTINUES = (
 class Training:
     """One manager's place among the trainings of its process."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, declaration: Declaration | None = None) -> None:
+        self.declaration = declaration
         self._key = settings.job, settings.replica_id
         self._run_id = settings.run_id
         self.index = _counts[self._key]
         """How many trainings this process has ended before this one."""
-        self._trial_name, self.trial = _optuna_trial(is_only_replica=settings.planned_replicas == 1)
+        digest = "" if declaration is None else short_hash(declaration.hashes)
+        self.first_config = _first_configs.get(self._key, "") if self.index else digest
+        """A hash of the declaration for the first of those trainings, or else for this one."""
+        _first_configs[self._key] = self.first_config
+        is_only = settings.planned_replicas == 1
+        self._trial_name, self.trial = ("", "") if digest else _optuna_trial(is_only_replica=is_only)
         self._error, self._is_after_abandoned = _interrupted.pop(self._key, ("", False))
 
     @property

@@ -1,0 +1,38 @@
+"""Compare what two scripts have declared as their experiments, with `Manager(config=...)`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+_CURE = (
+    " (ftkit has had to guess the experiment from the command; to end the guessing, declare it with "
+    "Manager(config=...), as docs/sweeps.md shows)"
+)
+
+
+class Declaration(msgspec.Struct, frozen=True):
+    """What a script has said about its experiment. It is stored in etcd and in checkpoints."""
+
+    hashes: dict[str, str]
+    """A hash of each key's value. The name of a nested key has dots, as in `optimizer.lr`."""
+    excluded: tuple[str, ...] = ()
+
+
+def is_excluded(key: str, excluded: Sequence[str]) -> bool:
+    """Return whether a key is one of `excluded`, or lies below one."""
+    return any(f"{key}.".startswith(f"{name}.") for name in excluded)
+
+
+def other_keys(ours: Declaration | None, theirs: Declaration | None) -> list[str]:
+    """Name what differs. A key that either leaves out is not compared, so a script may exclude it later."""
+    if ours is None or theirs is None:
+        return ["that only one of them has a config, so that they cannot be compared"]
+    keys = [key for key in ours.hashes | theirs.hashes if ours.hashes.get(key) != theirs.hashes.get(key)]
+    return [f"the key {key}" for key in keys if not is_excluded(key, ours.excluded + theirs.excluded)]
+
+
+def cure(declared: Declaration | None) -> str:
+    """Return the end of each warning and refusal about a script that declares nothing."""
+    return _CURE if declared is None else ""
