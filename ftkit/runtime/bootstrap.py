@@ -24,6 +24,7 @@ from ftkit.config import Settings, agent_store, launch_pipe, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
 from ftkit.config.release import describe_mix, release
+from ftkit.core.declaration import Declaration
 from ftkit.core.experiment import IN_EARLIER_TRAINING, Experiment
 from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
@@ -79,6 +80,7 @@ class Bootstrap:
         *,
         transport_address: str,
         user_data: dict[str, str],
+        declaration: Declaration | None,
         hear: Callable[[ToRank], None],
     ) -> None:
         """Create the client for the keeper, without starting that process. `hear` receives its messages."""
@@ -98,7 +100,7 @@ class Bootstrap:
         self._group_store: Store | None = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
         self._number = next(_starts[None if agent_store() else settings.master_port, settings.group_rank])
-        self.training = Training(settings)
+        self.training = Training(settings, declaration)
         self.experiment: Experiment | None = None
         """What this replica has been asked to train. Only rank 0 knows it, from the time that it joins."""
         self.may_skip_training = False

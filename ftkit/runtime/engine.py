@@ -19,6 +19,7 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
+from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script
@@ -121,9 +122,11 @@ class Engine:
         pg: ProcessGroup | None,
         transport: Transport | None,
         user_data: dict[str, str],
+        declaration: Declaration | None = None,
     ) -> None:
         """Start the keeper. The first step joins the job."""
         self.settings = settings
+        self._declaration = declaration
         self.state = StateRegistry(lambda: settings.planned_replicas == 1 >= self.step.num_replicas())
         self.trainer = threading.current_thread()
         """The training thread, which is the thread that made this rank join the job."""
@@ -188,6 +191,7 @@ class Engine:
             self.state,
             transport_address=transport.address,
             user_data=user_data,
+            declaration=self._declaration,
             hear=lambda message: self.step.hear(message),
         )
         opened.callback(self.bootstrap.close)
