@@ -42,6 +42,7 @@ docs/torchft
 :caption: Running jobs
 :hidden:
 docs/operations
+docs/sweeps
 docs/torchrun
 docs/schedulers
 docs/one-group
