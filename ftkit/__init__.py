@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from ftkit.data.lanes.dataset import Lanes
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.data.parts import parts
+    from ftkit.data.planned_sum import PlannedSum
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
@@ -56,6 +57,7 @@ _HOMES = {
     "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
     "parts": "ftkit.data.parts",
+    "PlannedSum": "ftkit.data.planned_sum",
     "prepare": "ftkit.preparation",
     "replicate": "ftkit.algorithms.hsdp",
 }
@@ -73,6 +75,7 @@ __all__ = [
     "Manager",
     "Membership",
     "Optimizer",
+    "PlannedSum",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
     "Quorum",

@@ -417,10 +417,12 @@ class Manager(DeprecatedManagerNames):
         """Return whether the job can keep what the script does in this iteration of its loop.
 
         The result is False in a rehearsal, in the uncommitted batch after a resume at the end of an epoch,
-        and in the rest of an epoch that the job has left. An adapter should then not log, decide or retry.
-        An iteration that counts may still fail; `on_abort` reports that.
+        in the rest of an epoch that the job has left, and in the trial of `ftkit.parts`. An adapter should
+        then not log, decide or retry. An iteration that counts may still fail; `on_abort` reports that.
         """
-        return self._engine.adapters.counts and self._engine.step.rank.role.may_decide
+        step = self._engine.step
+        is_trial = step.passes.planned.in_trial or step.passes.planned.has_summed_trial
+        return self._engine.adapters.counts and step.rank.role.may_decide and not is_trial
 
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.

@@ -108,9 +108,12 @@ class Processes:
     def refresh(self, rank: int | None = None) -> None:
         """Update Accelerate's `process_index` and `num_processes`.
 
-        Both can change when replicas fail or join. If `rank` is given, it is used as the `process_index`.
+        Both can change when replicas fail or join, except that a planned batch fixes the number. If `rank` is
+        given, it is used as the `process_index`.
         """
         own, size = place_of(self._manager) if self.is_distributed else self._own_place
+        if self.is_distributed and self._planned.is_on:
+            size = self._manager.planned_world_size
         self._set(process_index=own if rank is None else rank, num_processes=size)
         state = self._states[1]
         if state.distributed_type == DistributedType.NO and state.device.type == "cpu":
@@ -215,7 +218,7 @@ class Processes:
     def exchange(self, payload: bytes) -> list[bytes]:
         """All-gather a byte string.
 
-        The result has `num_processes` entries, one from each process.
+        The result has one entry from each process that is present.
         """
         if self.is_alone:
             return [payload]
@@ -236,6 +239,7 @@ class Processes:
         """
         manager = self._manager
         self._planned.refuse_in_part("a collective")
+        self._planned.note_sum()
         size = len(self._runtime.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]

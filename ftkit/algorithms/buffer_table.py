@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Mapping, Sequence, Set
+from functools import cached_property
 from itertools import compress
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -20,6 +22,8 @@ _SMALL_BYTES = 4096
 
 Comparing this many bytes takes less than a microsecond.
 """
+
+_LAYOUT = attrgetter("shape", "dtype")
 
 
 class Slot(NamedTuple):
@@ -115,6 +119,26 @@ class Backup:
         }
         self._unknown = unknown
 
+    @cached_property
+    def _in_place(self) -> tuple[list[torch.Tensor], list[torch.Tensor], list[torch.Tensor]] | None:
+        """The buffers, their aliases that autograd does not watch, and the copies, if all are ordinary."""
+        tensors = [slot.tensor for slot, _ in self._copies]
+        if not all(one.is_contiguous() and not (one.is_conj() or one.is_neg()) for one in tensors):
+            return None
+        return tensors, [tensor.data for tensor in tensors], [copy for _, copy in self._copies]
+
+    def restore_quickly(self) -> None:
+        """Restore the buffers without waiting for a GPU. The caller has undone any assignment of a buffer."""
+        if self._in_place is not None:
+            tensors, aliases, copies = self._in_place
+            addresses = torch.Tensor.data_ptr
+            is_alike = [*map(_LAYOUT, tensors)] == [*map(_LAYOUT, copies)]
+            if is_alike and [*map(addresses, tensors)] == [*map(addresses, aliases)]:
+                with torch.inference_mode():
+                    copy_all(aliases, copies)
+                return
+        self.restore(compares=False)
+
     def restore(self, *, compares: bool = True) -> None:
         """Restore the buffers from the copies. `compares` spares unchanged ones, but waits for a GPU.
 
@@ -176,7 +200,9 @@ def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -
     into = []
     sources = []
     for buffer, value in zip(buffers, values, strict=True):
-        if buffer.is_contiguous() or 0 not in buffer.stride():
+        if buffer.is_conj() or buffer.is_neg():  # `copy_all` refuses such a view.
+            buffer.data.copy_(value)
+        elif buffer.is_contiguous() or 0 not in buffer.stride():
             into.append(buffer.data)
             sources.append(value)
         else:  # the elements of an expanded tensor share memory

@@ -18,6 +18,7 @@ the last review with the rest of the state.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
@@ -81,6 +82,9 @@ _ALIGN = 16
 _MISMATCHED = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
 _NOT_UNDONE = AboutResult(
     "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
+)
+_KEPT_BY_PART = AboutResult(
+    "these buffers had no backup, so they keep their first change, which an extra batch has made: %s"
 )
 _UNNOTICED = AboutResult(
     f"these buffers have been changing through `.data` for up to {REVIEW_EVERY} steps without being "
@@ -223,17 +227,26 @@ class Buffers(Feature):
         if self._backup is None:
             self._backup = self._make_backup()
 
-    @contextmanager
-    def unchanged(self) -> Iterator[None]:
-        """Undo what the block's forward passes do to the buffers and to the modules' extra state."""
-        backup = self._make_backup()
+    def back_up_for_parts(self) -> Callable[[], None]:
+        """Return a function that gives the buffers and the modules' extra state their present values back."""
+        slots = self._table.slots()
+        kept = {}
+        room = math.inf if self._known.age < FIRST_STEPS else _BACKUP_BYTES
+        for name, slot in slots.items():
+            if name in self._known.changing or slot.tensor.nbytes <= room:
+                kept[name] = slot
+                room -= 0 if name in self._known.changing else slot.tensor.nbytes
+        backup = Backup(kept)
+        marks = {name: quick_mark(slots[name].tensor) for name in slots.keys() - kept.keys()}
         extra = ExtraStates(self._extra_states.modules)
         extra.save(1)
-        try:
-            yield
-        finally:
+
+        def restore() -> None:
             extra.restore(1)
-            backup.restore(compares=False)
+            backup.restore_quickly()
+            self._warn(_KEPT_BY_PART, {name for name, mark in marks.items() if not mark.matches(mark.tensor)})
+
+        return restore
 
     @property
     def uses_bucket_flag(self) -> bool:

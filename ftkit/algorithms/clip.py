@@ -114,4 +114,6 @@ def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
     index, num_copies = wrapper_interface(manager).place()
     numbers = own.new_zeros(num_copies)
     numbers[index] = own
-    return numbers.max() if manager.allreduce(numbers, average=False).wait() else own
+    planned = passes_of(manager).planned
+    with planned.own_collectives():
+        return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

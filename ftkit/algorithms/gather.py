@@ -62,6 +62,8 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
     runtime = wrapper_interface(manager)
+    planned = passes_of(manager).planned
+    planned.note_sum()
     counts = runtime.fraction() > 0 and not passes_of(manager).stands_in
     if runtime.shardings_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")

@@ -9,7 +9,7 @@ the pass instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -251,16 +251,14 @@ class Replica:
         self.buffers.set_due(True)
         self.buffers.before_forward(accumulates=True)
 
-    @contextmanager
-    def unchanged(self) -> Iterator[None]:
-        """Undo what the block does to the model's buffers, extra state and attributes, such as counters."""
-        attributes = [(vars(module), {**vars(module)}) for module in self._model.modules.values()]
-        with self.buffers.unchanged():
-            try:
-                yield
-            finally:
-                for now, before in attributes:
-                    now.update(before)
+    def back_up_buffers(self) -> Callable[[], None]:
+        """Return a function that undoes what later passes do to the buffers and to the extra state."""
+        return self.buffers.back_up_for_parts()
+
+    @property
+    def modules(self) -> Iterable[nn.Module]:
+        """The model's modules."""
+        return self._model.modules.values()
 
     def average(self) -> None:
         """Average the current gradients now, for example if all backward passes ran under `no_sync`."""

@@ -27,7 +27,9 @@ class Protocol(NamedTuple):
 
 
 PROTOCOL = Protocol(SCHEMA, 1)
-"""Since revision 1, the final comparison asks how many weights each script has changed since its step."""
+"""Since revision 1, the final comparison asks how many weights each script has changed after its last step,
+and with a planned batch, Lightning and the Trainer exchange their logged values in each step.
+"""
 
 UNSTATED = Protocol(5, 0)
 """The protocol that is assumed for a replica that states none. Releases up to 0.6.0 state none."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import Any
 
@@ -27,12 +27,14 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.epochs import Epoch, Epochs
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.source import LanedSource
+from ftkit.data.lanes.table import Owner
 from ftkit.data.ledger import Deal, Place
-from ftkit.data.parts import Parts
+from ftkit.data.parts import PlannedDraw
 from ftkit.data.planner import Planner
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
 from ftkit.data.shares import filler_at
+from ftkit.data.stream import StreamPosition
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
@@ -85,7 +87,7 @@ class Batches(LoaderProxy):
     """
     due = 0.0
     """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
-    parts: Parts | None = None
+    parts: PlannedDraw | None = None
     """With `planned_batch`, this rank's batches of the latest draw. The iterator yields only its own one."""
 
     def __init__(
@@ -166,6 +168,11 @@ class Batches(LoaderProxy):
         """Give the random numbers of `planned_batch` a name that is the same in all processes."""
         if self._planner:
             self._planner.name = name
+
+    def fix_takers(self) -> None:
+        """Give a planned rank's batches from this loader and from others to the same present rank."""
+        if self._planner:
+            self._planner.fix_takers()
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -313,51 +320,30 @@ class Batches(LoaderProxy):
             if self._place.index:
                 self._epochs.restart(self._place.loop + 1)
 
-    def _draw(self, epoch: Epoch, start: Place, owners: list[tuple[str, int]], total: int | None) -> Any:
+    def _draw(self, epoch: Epoch, start: Place, owners: list[Owner], total: int | None) -> Any:
+        """Take the epoch's next positions, one for each of `owners`, and return this rank's batch."""
         count = len(owners)
-        me = self._manager.replica_id
+        is_shared = self._epochs.source.is_shared
         spans, within = start.within.take(count, total)
         positions = [at for span in spans for at in range(*span)]
-        after = start.drawn(within).wrapped(total, self._planned)
-        if self._is_rebuilt and not after.index and after.within.position:
-            after = Place(
-                after.epoch + 1,
-                lag=after.lag - 1,
-                skipped_before=after.num_skipped + (within.left(total) or 0),
-            )
-        is_shared = self._epochs.source.is_shared
-        takers = self._runtime.takers()
-
-        def label(share: int) -> str:
-            position = positions[share if is_shared else 0]
-            if isinstance(epoch, IndexedEpoch) and (is_shared or takers[share] == me) and not self.has_shares:
-                return f"dataset indices {epoch.order.indices(position)}"
-            return f"batch {position} of epoch {start.epoch}" + ("" if is_shared else f" on {takers[share]}")
-
+        after = self._place_after(start, within, total)
         if is_shared:
-            padded = len(positions) if self._planner else count  # No planned rank stands in.
-            self._feed.deal(start, after, owners[: len(positions)], positions, padded, label=label)
+            self._deal_shared(epoch, start, after, owners, positions)
         else:
-            self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
+            self._deal_own(epoch, start, after, spans)
         self.index = start.index
         self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
-        slot = owners.index((me, self._feed.rank))
+
         filler = filler_at(epoch, positions[0]) if self.has_shares else []
-        self.stands_in = bool(filler) or (slot >= len(positions) and not self._planner)
-        self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=bool(filler))
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
-            if self._planner:
-                loaded = {slot: filler[0]} if filler else self._planner.load(epoch, start, positions, owners)
-                batch = self._plan(self._planner.parts_of(start, loaded, owners))
+            if filler:
+                batch = self._take_filler(start, owners, filler[0])
+            elif self._planner:
+                batch = self._take_planned(self._planner, epoch, start, owners, positions)
             else:
-                batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
-        self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
-        if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
-            self._epochs.policy.refuse_repeats(batch)
-        is_stream = isinstance(epoch, StreamedEpoch)
-        if positions[0] == 0 and is_shared and (is_stream or self._is_plain):
-            first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
-            self._feed.note_first(first)
+                batch = self._take_one(epoch, owners, positions)
+
+        self._check_draw(epoch, start, positions[0], count, batch)
         if within.ended(total):
             self._epochs.settle(start.epoch, within.position)
         left = within.left(self._epochs.promised if total is None else total)
@@ -365,7 +351,78 @@ class Batches(LoaderProxy):
         self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch
 
-    def _plan(self, parts: Parts) -> Any:
+    def _place_after(self, start: Place, within: StreamPosition, total: int | None) -> Place:
+        """Return the job's place after a draw. A loader that is rebuilt leaves no batch to its next epoch."""
+        after = start.drawn(within).wrapped(total, self._planned)
+        if self._is_rebuilt and not after.index and after.within.position:
+            skipped = after.num_skipped + (within.left(total) or 0)
+            return Place(after.epoch + 1, lag=after.lag - 1, skipped_before=skipped)
+        return after
+
+    def _deal_shared(
+        self, epoch: Epoch, start: Place, after: Place, owners: list[Owner], positions: list[int]
+    ) -> None:
+        """Record a draw from the sequence that all replicas share."""
+
+        def label(share: int) -> str:
+            if isinstance(epoch, IndexedEpoch) and not self.has_shares:
+                return f"dataset indices {epoch.order.indices(positions[share])}"
+            return f"batch {positions[share]} of epoch {start.epoch}"
+
+        padded = len(positions) if self._planner else len(owners)  # No planned rank stands in.
+        self._feed.deal(start, after, owners[: len(positions)], positions, padded, label=label)
+
+    def _deal_own(self, epoch: Epoch, start: Place, after: Place, spans: Sequence[tuple[int, int]]) -> None:
+        """Record a draw in which each replica reads the same position of a loader of its own."""
+        takers = self._runtime.takers()
+        position = spans[0][0]
+
+        def label(share: int) -> str:
+            is_mine = takers[share] == self._manager.replica_id
+            if isinstance(epoch, IndexedEpoch) and is_mine and not self.has_shares:
+                return f"dataset indices {epoch.order.indices(position)}"
+            return f"batch {position} of epoch {start.epoch} on {takers[share]}"
+
+        self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
+
+    def _begin_batch(self, *, stands_in: bool, mutes: bool = False) -> None:
+        self.stands_in = stands_in
+        self._passes.begin_batch(is_last=True, stands_in=stands_in, mutes=mutes)
+
+    def _slot_in(self, owners: list[Owner]) -> int:
+        return owners.index((self._manager.replica_id, self._feed.rank))
+
+    def _take_one(self, epoch: Epoch, owners: list[Owner], positions: list[int]) -> Any:
+        """Load this rank's batch. If the epoch has too few, repeat another rank's batch as a filler."""
+        slot = self._slot_in(owners)
+        self._begin_batch(stands_in=slot >= len(positions))
+        return epoch.get(positions[slot % len(positions)], len(owners))
+
+    def _take_planned(
+        self, planner: Planner, epoch: Epoch, start: Place, owners: list[Owner], positions: list[int]
+    ) -> Any:
+        """Load the batches that this rank runs for the planned ranks, and return its own."""
+        self._begin_batch(stands_in=False)
+        return self._plan(planner.draw_of(start, planner.load(epoch, start, positions, owners), owners))
+
+    def _take_filler(self, start: Place, owners: list[Owner], filler: Any) -> Any:
+        """Return a batch that gets no gradient, because this rank's share is shorter than the others."""
+        self._begin_batch(stands_in=True, mutes=True)
+        if self._planner:
+            return self._plan(self._planner.draw_of(start, {self._slot_in(owners): filler}, owners))
+        return filler
+
+    def _check_draw(self, epoch: Epoch, start: Place, first: int, count: int, batch: Any) -> None:
+        """Show a draw that begins at the position `first` to the checks of the data's order."""
+        is_shared = self._epochs.source.is_shared
+        self._epochs.note_draw(start.epoch, is_first=first == 0)
+        if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
+            self._epochs.policy.refuse_repeats(batch)
+        if first == 0 and is_shared and (isinstance(epoch, StreamedEpoch) or self._is_plain):
+            head = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
+            self._feed.note_first(head)
+
+    def _plan(self, parts: PlannedDraw) -> Any:
         """Keep the parts of a draw, and return this rank's own batch."""
         self.parts = parts
         return parts.members[-1].batch
@@ -401,7 +458,7 @@ class Batches(LoaderProxy):
         self.stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
         if self._planner:
             loaded = {slot: copy.copy(one) for slot, one in batch.items()}
-            batch = self._plan(self._planner.parts_of(start, loaded, takers, draw.idle))
+            batch = self._plan(self._planner.draw_of(start, loaded, takers, draw.idle))
             self.stands_in = min(loaded) in draw.idle
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
         self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from itertools import count, islice
 from typing import Any
 
@@ -65,15 +65,28 @@ class IndexedEpoch:
         """Load the batch at `position`. The workers prefetch every `stride`-th batch from there on."""
         return self._source.load(self, position, lambda: self.plan(position, stride))
 
-    def get_seeded(self, position: int, is_next: Callable[[int], bool], key_of: Callable[[int], str]) -> Any:
-        """Load a batch with the random numbers of its key. The workers prefetch where `is_next` holds."""
+    def get_seeded(
+        self,
+        position: int,
+        drawn: Mapping[int, Any],
+        is_next: Callable[[int], bool],
+        key_of: Callable[[int], str],
+    ) -> Any:
+        """Load a batch with the random numbers of its key. The workers prefetch where `is_next` holds.
+
+        `drawn` has the indices of this rank's batches of the draw, which the order may have freed since.
+        """
+
+        def batches() -> Iterator[tuple[Any, Any]]:
+            yield from ((at, drawn[at]) for at in sorted(drawn) if at >= position)
+            for at in filter(is_next, count(max(drawn) + 1)):
+                if (found := next(self.plan(at, 1), None)) is None:
+                    return
+                yield found
 
         def plan() -> Plan:
-            for at in count(position):
-                if at == position or is_next(at):
-                    if (found := next(self.plan(at, 1), None)) is None:
-                        return
-                    yield at, SeedingIndices(key_of(at), found[1]) if self._source.has_workers else found[1]
+            for at, indices in batches():
+                yield at, SeedingIndices(key_of(at), indices) if self._source.has_workers else indices
 
         with seeded(key_of(position), global_generators()):
             return self._source.load(self, position, plan)

@@ -31,6 +31,12 @@ _WEIGHTS = (
     "runs more of these passes while a replica is absent. Update a moving average or a constraint after "
     "`ftkit.parts` or in a framework's hook for the end of a batch, and do not use an Embedding's max_norm"
 )
+_SHARED_GRAPH = (
+    "with planned_batch, a rank may run several batches, but the script's backward pass for one of them has "
+    "gone through a tensor of another one, or from outside of `ftkit.parts`. Compute all that needs a "
+    "gradient within that loop. For example, let a GAN's generator make new fakes in the loop for its own "
+    "update (docs/planned-batch.md)"
+)
 
 
 class Marks(NamedTuple):
@@ -53,17 +59,18 @@ def marks_of(tensors: Sequence[torch.Tensor], *, reads: bool = False) -> Marks:
 class PartWatch:
     """Watches the parameters and their gradients during one part.
 
-    A thorough watch also reads the values. It gives each parameter a gradient until the backward pass begins,
-    as an earlier part would, so that a `zero_grad` has something to change.
+    A thorough watch also reads the values. With `mutes`, each backward pass begins with zeros, which also
+    reaches the gradients that FSDP2 keeps to itself.
     """
 
-    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool) -> None:
+    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool, mutes: bool) -> None:
         self._parameters = parameters
         self._is_thorough = is_thorough
-        self._planted = [p for p in parameters if p.requires_grad and p.grad is None] if is_thorough else []
-        for parameter in self._planted:
-            parameter.grad = torch.zeros_like(parameter)
-        self._weights = marks_of(parameters, reads=is_thorough)
+        self._mutes = mutes
+        self._frozen = [(p, p.dtype) for p in parameters if not p.requires_grad] if is_thorough else []
+        self._trained = [p for p in parameters if p.requires_grad] if is_thorough else parameters
+        self._weights = marks_of(self._trained, reads=is_thorough)
+        self._frozen_weights = marks_of([p for p, _ in self._frozen], reads=is_thorough)
         self._gradients = self._mark_gradients()
         self._has_changed = False
 
@@ -74,15 +81,20 @@ class PartWatch:
     def _compare_gradients(self) -> None:
         self._has_changed |= not self._gradients.matches(self._mark_gradients())
         self._gradients = marks_of(())  # The backward pass may free them.
-        while self._planted:
-            self._planted.pop().grad = None
 
-    def _backward(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if backward_id() != OUTSIDE:  # Reentrant checkpointing runs one pass within another.
-            return run(*args, **kwargs)
+    def _backward(self, run: Callable[..., Any], outputs: Any, roots: Any, *args: Any, **kwargs: Any) -> Any:
+        # Reentrant checkpointing runs one pass within another, and the compiler traces one on fake tensors.
+        if backward_id() != OUTSIDE or torch.compiler.is_compiling():
+            return run(outputs, roots, *args, **kwargs)
         self._compare_gradients()
+        if self._mutes and kwargs.get("accumulate_grad"):
+            roots = tuple(root if root is None else torch.zeros_like(root) for root in roots)
         try:
-            return run(*args, **kwargs)
+            return run(outputs, roots, *args, **kwargs)
+        except RuntimeError as error:
+            if "backward through the graph a second time" in str(error):
+                raise ConfigError(_SHARED_GRAPH) from error
+            raise
         finally:
             self._gradients = self._mark_gradients()
 
@@ -99,5 +111,8 @@ class PartWatch:
         """Raise a `ConfigError` if the part has changed a gradient or a parameter."""
         if self._has_changed:
             raise ConfigError(_GRADIENTS)
-        if not self._weights.matches(marks_of(self._parameters, reads=self._is_thorough)):
-            raise ConfigError(_WEIGHTS)
+        # bitsandbytes casts a frozen bias in its first pass. The job's next part checks that bias again.
+        is_cast = any(parameter.dtype != dtype for parameter, dtype in self._frozen)
+        for before in [self._weights] if is_cast else [self._weights, self._frozen_weights]:
+            if not before.matches(marks_of(before.tensors, reads=self._is_thorough)):
+                raise ConfigError(_WEIGHTS)

@@ -4,6 +4,9 @@ Each rank has one *own* batch of a draw, and may have *extra* ones for absent ra
 first, without averaging, and undoes what they do to the model. Its own batch comes last and averages, so the
 first rank's buffers follow the first batch, as under DDP.
 
+In a job's first step, a rank without an extra batch runs a *trial*: a copy of its own batch, as an extra part
+that adds zeros to the gradients. What would fail during an absence then fails at the start.
+
 The average divides by the present ranks, and should divide by the planned ones. The gradients are therefore
 multiplied by `share` afterwards, and the earlier ones are divided by it beforehand. That commutes with
 averaging, so `no_sync`, gradient scalers and FSDP2 need no special code, and no loss is rescaled.
@@ -11,28 +14,44 @@ averaging, so `no_sync`, gradient scalers and FSDP2 need no special code, and no
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+import copy
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import torch
 
-from ftkit.data.part_watch import PartWatch
+from ftkit.algorithms.torch_inside import outside_compiler
+from ftkit.data.part_traces import Traces
+from ftkit.data.part_watch import PartWatch, marks_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.runtime.features.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.seeds import Generators, seeded
-from ftkit.runtime.step.planned import USE_PARTS
 
 T = TypeVar("T")
 
-_UNOPENED = f"{USE_PARTS}. To look at a batch, call next(iter(loader)) under torch.no_grad()"
+_UNOPENED = (
+    "with planned_batch, an item of a prepared loader may hold several batches, so it can be read only "
+    "within `for batch in ftkit.parts(item)`. Run the forward and backward pass in that loop, and read the "
+    "batch's fields there or after it. To count the tokens or objects of the whole step, add them to an "
+    "ftkit.PlannedSum in such a loop. To look at a batch, call next(iter(loader)) under torch.no_grad() "
+    "(docs/planned-batch.md)"
+)
 _LEFT = "the script has left `ftkit.parts` early, through `break` or an exception"
+_END = object()
 
 
 class _NoAttribute(ConfigError, AttributeError):
     """The script has used a loader's item as a batch. Frameworks probe such an item with `hasattr`."""
+
+
+class Unloaded(NamedTuple):
+    """Stands for a batch that is loaded whenever it runs, so that memory does not grow with the plan."""
+
+    load: Callable[[], Any]
 
 
 @dataclass
@@ -40,47 +59,58 @@ class PlannedPart:
     """One planned rank's batch."""
 
     batch: Any
+    """The batch, or `Unloaded`."""
+    slot: int
+    """The planned rank."""
     key: str
     """Names the random numbers of its passes."""
     is_filler: bool = False
     """Whether the planned rank has run out of lanes, so that the batch must get no gradient."""
+    is_trial: bool = False
     is_moved: bool = False
-    """Whether Lightning's transfer hooks have run for the batch."""
+    """Whether `batch` is on the device already."""
     reached: dict[str, Any] = field(default_factory=dict)
     """The generators' states after its latest pass. A GAN, for example, runs the parts twice."""
 
+    @property
+    def counts(self) -> bool:
+        """Whether the job trains on this batch."""
+        return not (self.is_filler or self.is_trial)
+
+    def loaded(self) -> Any:
+        """Return the batch, after loading it if this part does not hold it."""
+        return self.batch.load() if type(self.batch) is Unloaded else self.batch
+
+
+@dataclass(frozen=True)
+class PlannedDraw:
+    """One rank's parts of a draw."""
+
+    members: list[PlannedPart]
+    """The parts, of which the rank's own is the last."""
+    key: str
+    """Names the random numbers of the code around the parts."""
+    share: float
+    """The number of present ranks, over the number of planned ranks that have a real batch."""
+    generators: Generators
+    """The generators that each part seeds."""
+    traces: Traces
+    is_thorough: bool
+    """Whether to run the costly checks of `PartWatch`."""
+
 
 class Parts:
-    """One rank's parts of a draw. A prepared loader yields this object, and `ftkit.parts` opens it.
+    """Runs one rank's parts of a draw. A prepared loader yields this object, and `ftkit.parts` opens it.
 
-    Args:
-        manager: the manager of this replica.
-        members: the parts, of which the rank's own is the last.
-        key: names the random numbers of the code around the parts.
-        share: the number of present ranks, over the number of planned ranks that have a real batch.
-        generators: the generators that each part seeds.
-        is_thorough: whether to run the costly checks of `PartWatch`.
+    `move` is a framework's function that moves a batch to a device.
     """
 
-    def __init__(
-        self,
-        manager: Manager,
-        members: list[PlannedPart],
-        key: str,
-        share: float,
-        generators: Generators,
-        *,
-        is_thorough: bool,
-    ) -> None:
+    def __init__(self, manager: Manager, draw: PlannedDraw, move: Callable[..., Any] | None = None) -> None:
         self._manager = manager
         self._passes = passes_of(manager)
-        self.members = members
-        self.key = key
-        self.share = share
-        self._generators = generators
-        self._is_thorough = is_thorough
-        self.move: Callable[..., Any] = self._refuse
-        """A framework's function that moves a batch to a device."""
+        self._draw = draw
+        self._move = move
+        self._destination: tuple[torch.device, dict[str, Any]] | None = None
 
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise ConfigError(_UNOPENED)
@@ -95,72 +125,134 @@ class Parts:
         raise ConfigError(_UNOPENED)
 
     def to(self, device: torch.device, **options: Any) -> Parts:
-        """Move the batches. Fabric and Accelerate call this method on each item of a loader."""
-        for part in self.members:
-            part.batch = self.move(part.batch, device, **options)
+        """Move each batch when it runs. Fabric and Accelerate call this method on each item of a loader."""
+        if self._move is None:
+            self._refuse()
+        self._destination = device, options
         return self
 
-    def run(self) -> Iterator[PlannedPart]:
-        """Yield the parts. Afterwards the gradients have grown by the mean over the planned ranks."""
-        passes = self._passes
-        parameters = self._parameters()
-        passes.planned.refuse_in_part("another `ftkit.parts`")
+    def _moved(self, part: PlannedPart, batch: Any) -> Any:
+        """Return the batch of a part on its device."""
+        if self._move is None or self._destination is None:
+            return batch
+        device, options = self._destination
+        is_tensor = isinstance(batch, torch.Tensor)
+        return self._move(batch if is_tensor else copy.copy(batch), device, **options)  # Some move in place.
+
+    def open(self) -> Generator[Any, None, None]:
+        """Yield the batches to the script's own loop."""
+        if self._draw.members[0].is_trial:
+            self._passes.planned.show_trial()
+        with closing(self.run()) as running:
+            for _, batch in running:
+                yield batch
+
+    def run(self) -> Generator[tuple[PlannedPart, Any], None, None]:
+        """Yield the parts with their batches. The gradients then grow by the mean over the planned ranks."""
+        planned = self._passes.planned
+        planned.refuse_in_part("another `ftkit.parts`")
         loader_interface(self._manager).start_step()
-        if passes.planned.may_lack:
-            for replica in passes.replicas:
-                replica.before_parts()
-        _scale(parameters, 1 / self.share)
-        for part in self.members:
+        if not planned.may_lack:
+            [part] = self._draw.members
             with ExitStack() as stack:
-                watch = self._enter(part, parameters, stack)
-                try:
-                    yield part
-                except GeneratorExit:
-                    if watch is not None:
-                        self._manager.report_error(FtkitError(_LEFT))
-                    raise
-            if watch is not None and self._manager.errored() is None:
+                yield part, self._enter(part, stack)
+            return
+        planned.seed.check_draws()
+        with planned.own_collectives():
+            for replica in self._passes.replicas:
+                replica.before_parts()
+        try:
+            yield from self._run_watched()
+        except ConfigError:
+            raise
+        except BaseException:
+            self._manager.report_error(FtkitError(_LEFT))
+            raise
+
+    def _run_watched(self) -> Iterator[tuple[PlannedPart, Any]]:
+        draw = self._draw
+        parameters = self._parameters()
+        _scale(parameters, 1 / draw.share)
+        undoing = draw.traces.begin()
+        for part in draw.members:
+            is_own = part is draw.members[-1]
+            with ExitStack() as stack:
+                batch = self._enter(part, stack)
+                stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
+                if not part.counts:
+                    _mute(parameters, stack)
+                watch = PartWatch(parameters, is_thorough=draw.is_thorough, mutes=part.is_trial)
+                stack.enter_context(watch.running())
+                yield part, batch
+            if self._manager.errored() is None:
                 watch.check()
-        _scale(parameters, self.share)
+            if part is draw.members[0] and not is_own:
+                _take_from_graphs(parameters)
+        _scale(parameters, draw.share)
 
     def _parameters(self) -> list[torch.Tensor]:
         optimized = (p for wrapper in self._passes.updates.wrappers for p in parameters_of(wrapper.optimizer))
         wrapped = (p for replica in self._passes.replicas for p in replica.parameters)
         return [*{id(p): p for found in (optimized, wrapped) for p in found}.values()]
 
-    def _enter(
-        self, part: PlannedPart, parameters: Sequence[torch.Tensor], stack: ExitStack
-    ) -> PartWatch | None:
-        """Prepare for one part until `stack` is closed, and return its watch if it needs one."""
-        passes = self._passes
-        is_own = part is self.members[-1]
-        stack.enter_context(seeded(part.key, self._generators, part.reached))
-        stack.enter_context(passes.part(is_last=is_own, is_filler=part.is_filler))
-        if part.is_filler or not is_own:
-            for replica in passes.replicas:
-                stack.enter_context(replica.unchanged())
-        if part.is_filler:
-            for parameter in parameters:
-                if parameter.requires_grad:  # The loss may use a parameter without going through the model.
-                    stack.callback(parameter.register_hook(torch.zeros_like).remove)  # type: ignore[no-untyped-call]
-        if not passes.planned.may_lack:
-            return None
-        watch = PartWatch(parameters, is_thorough=self._is_thorough)
-        stack.enter_context(watch.running())
-        return watch
+    def _enter(self, part: PlannedPart, stack: ExitStack) -> Any:
+        """Prepare for one part until `stack` is closed, and return its batch."""
+        is_own = part is self._draw.members[-1]
+        batch = part.batch if part.is_moved else self._lend(part, stack)
+        stack.enter_context(seeded(part.key, self._draw.generators, part.reached))
+        stack.enter_context(
+            self._passes.part(is_last=is_own, is_filler=part.is_filler, is_trial=part.is_trial)
+        )
+        return batch
+
+    def _lend(self, part: PlannedPart, stack: ExitStack) -> Any:
+        """Load and move a batch. Keep the result only if it changes, because a later loop must see that."""
+        loaded = part.loaded()
+        before = marks_of([*tensors_within(loaded)])
+        batch = self._moved(part, loaded)
+        if batch is not part.batch:
+            shown = marks_of([*tensors_within(batch)])
+
+            @stack.callback
+            def keep_if_changed() -> None:
+                is_spoiled = loaded is part.batch and not before.matches(marks_of([*tensors_within(loaded)]))
+                if is_spoiled or not shown.matches(marks_of([*tensors_within(batch)])):
+                    part.batch = batch
+                    part.is_moved = True
+
+        return batch
 
 
+def _mute(parameters: Sequence[torch.Tensor], stack: ExitStack) -> None:
+    """Let a part add zeros to the gradients, also of a parameter that the loss uses without the model."""
+    for parameter in parameters:
+        if parameter.requires_grad:
+            stack.callback(parameter.register_hook(torch.zeros_like).remove)  # type: ignore[no-untyped-call]
+
+
+def _take_from_graphs(parameters: Sequence[torch.Tensor]) -> None:
+    """Copy the gradients on a GPU. They may be in a CUDA graph's memory, which its next run overwrites."""
+    for parameter in parameters:
+        if parameter.is_cuda and parameter.grad is not None:
+            parameter.grad = parameter.grad.clone()
+
+
+@torch.no_grad()
 def _scale(parameters: Sequence[torch.Tensor], factor: float) -> None:
     if factor != 1:
         for parameter in parameters:
             if parameter.grad is not None:
-                parameter.grad.detach().mul_(factor)
+                parameter.grad.mul_(factor)
+
+
+_advance: Callable[..., Any] = outside_compiler(next)
 
 
 def parts(batch: T) -> Iterator[T]:
     """Yield the batches that this rank must run forward and backward for one item of a prepared loader.
 
-    With the setting `planned_batch`, the replicas that are present also train on the batches of absent ones::
+    With `planned_world_size` or `planned_batch`, the ranks that are present train on the batches of all
+    planned ranks::
 
         for batch in loader:
             optimizer.zero_grad()
@@ -169,18 +261,23 @@ def parts(batch: T) -> Iterator[T]:
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
 
-    The inner loop usually runs once. Its body gets the random numbers of its batch, whichever rank runs it.
-    This rank's own batch comes last, so the variables after the loop belong to that batch. A script may loop
-    over the same item again, for example once for each optimizer.
+    The body of the inner loop gets the random numbers of its batch, whichever rank runs it. This rank's own
+    batch comes last, so the variables after the loop belong to that batch. ftkit undoes what the other
+    batches do to the models' buffers and attributes, and to the objects in `state`. A script may loop over
+    the same item again, for example once for each optimizer.
 
-    Without the setting, or during an evaluation, this function yields `batch` once.
+    In a job's first step, a rank with only one batch runs that batch twice, and the first gradient is
+    dropped. Use `ftkit.PlannedSum` to add up numbers, because it leaves that trial out.
+
+    Without those settings, or during an evaluation, this function yields `batch` once.
 
     Raises:
         ConfigError: the body of the loop changes gradients other than through `backward()`, changes a
             parameter, steps an optimizer, or runs a collective. Leaving the loop early fails the step.
     """
-    if isinstance(batch, Parts):
-        for part in batch.run():
-            yield part.batch
-    else:
+    if not isinstance(batch, Parts):
         yield batch
+        return
+    with closing(batch.open()) as running:
+        while (part := _advance(running, _END)) is not _END:
+            yield part

@@ -6,9 +6,12 @@ The random numbers that order, load and train a batch depend only on the job's s
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ftkit.data.checks.stream_check import hash_of
@@ -16,17 +19,24 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.table import Owner
 from ftkit.data.ledger import Place
-from ftkit.data.parts import Parts, PlannedPart
+from ftkit.data.part_traces import Traces
+from ftkit.data.parts import PlannedDraw, PlannedPart, Unloaded
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
-from ftkit.runtime.state.seeds import Generators, global_generators, seed, seeded
+from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.features.batch_check import tensors_within
+from ftkit.runtime.state.seeds import Generators, global_generators, seeded
 
 logger = logging.getLogger(__name__)
 
+_AHEAD_BYTES = 4 << 20
+"""A draw loads its extra batches until they fill this much memory. The others are loaded when they run."""
+_SMALL_PRICE = 0.1
+"""The job does not warn if at most this fraction of the present ranks' passes is idle."""
 _PRICE = (
-    "%d of %d replicas are training, and they also compute the batches of the others (planned_batch). With "
-    "one batch per step, a step then takes %d times as long. A spare replica avoids that, and gradient "
-    "accumulation spreads the extra batches"
+    "%d ranks share the %d planned batches of each draw, so some run %d of them while others wait, and "
+    "%.0f %% of the passes are idle. A larger planned_world_size with smaller batches loses less "
+    "(docs/planned-batch.md)"
 )
 _UNREPEATABLE = (
     "planned_batch has loaded a batch of %r twice with the same seeds, and the results differ. Let the "
@@ -53,6 +63,8 @@ class Planner:
         self._passes = passes_of(manager)
         self._dealer = dealer
         self._rank = dealer.rank
+        self._sharing = manager.settings.group_world_size // dealer.num_ranks
+        """How many consecutive ranks read the same batches."""
         self.name = dealer.name
         """Tells this loader's random numbers from those of other loaders."""
         self._seed = self._passes.planned.seed
@@ -61,7 +73,10 @@ class Planner:
         self._is_new = True
         """Whether this process has yet to commit a batch. Until then, the costly checks run."""
         self._generators: Generators = {}
+        self._globals: Generators = {}
         self._is_own = False
+        self._rotates = True
+        self._traces = Traces(manager)
         self._passes.note_fixed_batch()
         manager.on_commit(self._note_commit)
 
@@ -74,9 +89,23 @@ class Planner:
         """Before a draw, adopt the first member's seed, unless the job has its seed already."""
         own = self._seed.own()
         if not self._seed.is_settled and self._dealer.is_new("seed", Place()):
-            self._seed.adopt((self._dealer.exchange(own) or [own])[: self._manager.settings.group_world_size])
+            self._seed.adopt(self._by_member(self._dealer.exchange(own) or [own]), self._sharing)
         if self._is_new:  # The search for the script's own generators is slow.
-            self._generators = state_of(self._manager).generators()
+            self._seed.cover(p for replica in self._passes.replicas for p in replica.parameters)
+            self._globals = global_generators(self._seed.gpus)
+            self._generators = {**state_of(self._manager).generators(), **self._globals}
+
+    def _by_member(self, payloads: list[bytes]) -> list[list[bytes]]:
+        """Sort the result of an exchange by members. Sharded groups answer rank by rank."""
+        ranks = self._manager.settings.group_world_size
+        members = max(len(payloads) // ranks, 1)
+        if self._runtime.copies > 1:
+            return [payloads[at * ranks : (at + 1) * ranks] for at in range(members)]
+        return [payloads[at::members] for at in range(members)]
+
+    def fix_takers(self) -> None:
+        """Give each slot to the same rank in every draw, so that several loaders agree on their takers."""
+        self._rotates = False
 
     def _batch_key(self, epoch: int, position: int, use: object) -> str:
         return self._seed.key(self.name, epoch, position, self._rank if self._is_own else 0, use)
@@ -98,17 +127,16 @@ class Planner:
     def takers(self, owners: Sequence[Owner], draw: int) -> list[Owner]:
         """Return the present rank that takes each slot of a draw."""
         replicas = self._manager.planned_replicas()
-        ranks = self._dealer.num_ranks
-        if self._dealer.has_unequal_groups or len(owners) > replicas * ranks:
+        planned = replicas * self._dealer.num_ranks
+        if self._dealer.has_unequal_groups or len(owners) > planned:
             raise ConfigError(f"planned_batch needs at most {replicas} replicas, with equally many ranks")
-        present = len(owners) // ranks
-        if present < replicas and self._runtime.counts and not self._has_told:
+        most = -(-planned // len(owners))
+        idle = 1 - planned / (most * len(owners))
+        if idle > _SMALL_PRICE and self._runtime.counts and not self._has_told:
             self._has_told = True
             if self._manager.replica_id == owners[0][0] and not self._manager.settings.group_rank:
-                logger.warning(_PRICE, present, replicas, -(-replicas // present))
-        return [
-            owners[taker_of(draw, slot, replicas * ranks, len(owners))] for slot in range(replicas * ranks)
-        ]
+                logger.warning(_PRICE, len(owners), planned, most, 100 * idle)
+        return [owners[taker_of(draw * self._rotates, slot, planned, len(owners))] for slot in range(planned)]
 
     def load(
         self, epoch: Any, start: Place, positions: Sequence[int], takers: Sequence[Owner]
@@ -116,26 +144,42 @@ class Planner:
         """Return this rank's batches by their slots. A short draw is padded, as by `DistributedSampler`."""
         me = self._manager.replica_id, self._dealer.rank
         own = {slot: positions[slot % len(positions)] for slot, taker in enumerate(takers) if taker == me}
-        if not isinstance(epoch, IndexedEpoch):
+        if not isinstance(epoch, IndexedEpoch):  # A stream cannot return to a batch.
             return {slot: epoch.get(position, 1) for slot, position in own.items()}
         index = min(own)
         present = len(set(takers))
+        drawn = {position: epoch.order.indices(position) for position in own.values()}
 
         def is_next(position: int) -> bool:
             draws, slot = divmod(position - positions[0], len(takers))
-            return taker_of(start.index + draws, slot, len(takers), present) == index
+            return taker_of((start.index + draws) * self._rotates, slot, len(takers), present) == index
 
         def get(position: int) -> Any:
-            return epoch.get_seeded(position, is_next, lambda at: self._batch_key(start.epoch, at, "load"))
+            return epoch.get_seeded(
+                position, drawn, is_next, lambda at: self._batch_key(start.epoch, at, "load")
+            )
+
+        def get_later(position: int) -> Any:
+            with self._runtime.spend(Use.DATA):
+                return get(position)
 
         is_checked = self._is_new and self._dealer.is_new("twice", Place())
         if is_checked and hash_of(get(own[index])) != hash_of(get(own[index])):
             raise ConfigError(_UNREPEATABLE % self._dealer.name)
-        return {slot: get(position) for slot, position in own.items()}
+        batches = {}
+        room = _AHEAD_BYTES
+        for slot, position in own.items():
+            if room <= 0:
+                batches[slot] = Unloaded(partial(get_later, position))
+            else:
+                batches[slot] = get(position)
+                size = sum(one.numel() * one.itemsize for one in tensors_within(batches[slot]))
+                room -= size or _AHEAD_BYTES // 4  # The size of other objects is unknown.
+        return batches
 
-    def parts_of(
+    def draw_of(
         self, start: Place, batches: dict[int, Any], takers: Sequence[Owner], idle: Sequence[int] = ()
-    ) -> Parts:
+    ) -> PlannedDraw:
         """Return this rank's parts of a draw, in which the slots `idle` have only fillers.
 
         This also seeds the global generators for the code around the parts. All ranks then draw the same
@@ -143,14 +187,19 @@ class Planner:
         """
         place = (start.epoch, start.within.position)
         planned = self._passes.planned
-        members = [
-            PlannedPart(batches[at], self._batch_key(*place, at), at in idle) for at in sorted(batches)[::-1]
-        ]
-        key = self._seed.key(self.name, *place, "step") if planned.may_lack else members[-1].key
-        seed(key, global_generators())
+        variant = self._seed.variant(self._sharing)
+        own, *members = (
+            PlannedPart(batches[slot], slot, self._batch_key(*place, slot) + variant, slot in idle)
+            for slot in sorted(batches)
+        )
+        if planned.needs_trial and not members:
+            members.append(replace(own, batch=copy.deepcopy(own.batch), is_trial=True, reached={}))
+        key = self._seed.key(self.name, *place, "step") if planned.may_lack else own.key
+        self._seed.begin_step(key, self._globals, is_common=planned.may_lack)
         share = len(set(takers)) / (len(takers) - len(idle))
-        self._passes.note_parts(len(members) / len(takers))
-        return Parts(self._manager, members, key, share, self._generators, is_thorough=self._is_new)
+        self._passes.note_parts(len(batches) / len(takers))
+        self._traces.note_draw()
+        return PlannedDraw([*members, own], key, share, self._generators, self._traces, self._is_new)
 
     def state_dict(self) -> dict[str, Any]:
         """Return whether the job has named its price."""

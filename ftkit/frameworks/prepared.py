@@ -26,6 +26,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.data.batches import Batches, real_loader
 from ftkit.data.checks.read_ahead import ReadAhead
 from ftkit.data.counting import announce
+from ftkit.data.parts import Parts
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
@@ -335,8 +336,7 @@ class _TrainingBatches:
         announce(self._batches.index)
         if (parts := self._batches.parts) is None or not self._planned.may_lack:
             return found
-        parts.move = self.move or parts.move
-        return [parts]
+        return [Parts(self._prepared.manager, parts, self.move)]
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
         loops = self._loops

@@ -72,6 +72,8 @@ class CommonStrategy(Base):  # type: ignore[misc]  # see above
         if not manager.quorum_id and self.world_size > ranks:
             writes = is_main_process(manager, has_rank_zero=self.global_rank == 0)
             self.global_rank = 0 if writes else self.global_rank or ranks
+        if manager.settings.planned_batch:
+            self.world_size = manager.planned_world_size
 
     def _choose_device(self, manager: Manager) -> None:
         """Check `devices` and `num_nodes`, and choose the device and the backend of this process."""

@@ -238,6 +238,12 @@ def draw_batch(trainer: Any) -> Any:
     return transfer(trainer, batch)
 
 
+def combine(trainer: Any, batches: list[Any]) -> Any:
+    """Arrange one batch of each training loader as the script has arranged the loaders."""
+    combined = combined_loader(trainer)
+    return importlib.import_module(type(combined).__module__).tree_unflatten(batches, combined._spec)
+
+
 def transfer(trainer: Any, batch: Any) -> Any:
     """Convert a training batch and move it to the device, with the module's hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
@@ -310,6 +316,30 @@ def skips_backward(trainer: Any) -> bool:
 def logged_totals(trainer: Any) -> Any:
     """Return the mapping with one metric for each value that `self.log` accumulates in training."""
     return trainer.fit_loop.epoch_loop._results
+
+
+def log(trainer: Any, hook: str, name: str, value: Any, **options: Any) -> None:
+    """Log a value in training, as `self.log` does after it has checked and completed its arguments."""
+    results = logged_totals(trainer)
+    type(results).log(results, hook, name, value, **options)
+
+
+def set_logged_total(trainer: Any, key: str, total: float, num_samples: int) -> None:
+    """Replace what Lightning has accumulated for a key in this epoch."""
+    metric = logged_totals(trainer)[key]
+    metric.value = torch.full_like(metric.value, total)
+    if metric.meta.is_mean_reduction:
+        metric.cumulated_batch_size = torch.full_like(metric.cumulated_batch_size, num_samples)
+
+
+def batch_size_of(trainer: Any, batch: Any) -> int:
+    """Return the number of samples by which Lightning weights the values of a batch."""
+    return int(importlib.import_module(type(logged_totals(trainer)).__module__).extract_batch_size(batch))
+
+
+def accumulates(trainer: Any) -> bool:
+    """Return whether automatic optimization runs further batches before its next step."""
+    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
 # -- the state of a fit --------------------------------------------------------------------------------

@@ -66,8 +66,8 @@ class TrainingLoaders:
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
         if trainer.lightning_module.automatic_optimization:
             loops_of(manager).pace.declare(Rest.STEPPED)
-        self._plan = passes_of(manager).planned
-        self.runner = PartRunner(manager, trainer) if self._plan.may_lack else None
+        planned = passes_of(manager).planned
+        self.runner = PartRunner(manager, trainer) if planned.may_lack else None
         self.resumed: Sequence[Any] = ()
         """The saved read position of each loader, if the fit resumes from a checkpoint."""
 
@@ -88,8 +88,6 @@ class TrainingLoaders:
             return self.batches[number]
         if self._manager.quorum_id:
             raise ConfigError("train_dataloader() must return the same number of loaders in every epoch")
-        if number or not self._trainer.lightning_module.automatic_optimization:
-            self._plan.refuse("several training loaders" if number else "Lightning's manual optimization")
         batches = Batches(
             self._manager,
             self._distributed(loader),
@@ -103,6 +101,9 @@ class TrainingLoaders:
         if number < len(self.resumed):
             batches.load_state_dict(self.resumed[number])
         self.batches.append(batches)
+        if number:
+            for one in self.batches:
+                one.fix_takers()
         self._sources.append(loader)
         self._planned.append(_length(batches))
         return batches
@@ -158,8 +159,8 @@ class TrainingLoaders:
         The length changes when replicas fail or join, because the remaining batches are split among them.
         """
         self._remaining[number] = remaining
-        if self.runner is not None and (parts := self.batches[number].parts) is not None:
-            self.runner.begin_transfer(parts)
+        if self.runner is not None and number == len(self.batches) - 1:
+            self.runner.begin_transfer([one.parts for one in self.batches if one.parts is not None])
         if inside.combined_mode(self._trainer) == "min_size":
             if number == len(self.batches) - 1:
                 known = [left for left in self._remaining.values() if left is not None]

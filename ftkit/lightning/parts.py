@@ -1,20 +1,25 @@
-"""Let Lightning's closure run all of a rank's batches under the setting `planned_batch`.
+"""Run all of a rank's batches under the setting `planned_batch`.
 
-Lightning's loop, its batch hooks and its logs see only the rank's own batch. `training_step`, the transfer
-hooks and `backward` also run for each extra batch.
+Lightning's loop and its batch hooks see only the rank's own batch. With automatic optimization, its closure
+runs `training_step`, the transfer hooks and `backward` for each extra batch too. With manual optimization,
+`training_step` gets the item that `ftkit.parts` opens.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from ftkit.data.part_watch import Marks, marks_of
-from ftkit.data.parts import Parts, PlannedPart
+from ftkit.data.parts import Parts, PlannedDraw, PlannedPart, Unloaded
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
+from ftkit.lightning.attributes import is_from_lightning
+from ftkit.lightning.part_logs import PartLogs
 from ftkit.manager import Manager, passes_of
 from ftkit.runtime.features.batch_check import tensors_within
 from ftkit.runtime.state.seeds import global_generators, seed, seeded
@@ -29,27 +34,75 @@ def _transfer_key(part: PlannedPart) -> str:
     return f"{part.key}/transfer"
 
 
+class _ModuleParts(Parts):
+    """The parts of a `LightningModule`, whose hooks move each batch, and whose logs cover all batches."""
+
+    def __init__(self, manager: Manager, draw: PlannedDraw, trainer: Any, logs: PartLogs) -> None:
+        super().__init__(manager, draw)
+        self._trainer = trainer
+        self._logs = logs
+
+    def _moved(self, part: PlannedPart, batch: Any) -> Any:
+        with seeded(_transfer_key(part), global_generators(self._passes.planned.seed.gpus)):
+            return inside.transfer(self._trainer, batch)
+
+    def run(self) -> Generator[tuple[PlannedPart, Any], None, None]:
+        with closing(super().run()) as running:
+            for part, batch in running:
+                with self._logs.collecting(part, batch, is_own=part is self._draw.members[-1]):
+                    yield part, batch
+        self._logs.share()
+
+
 class PartRunner:
     """Runs the parts of one fit's batches in a job that may lack a replica."""
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
+        self._manager = manager
         self._trainer = trainer
-        self._passes = passes_of(manager)
-        self._parts: Parts | None = None
-        self._own: tuple[Any, Marks] | None = None
-        """The own batch as the transfer has left it. It is None while that batch is on its way."""
+        self._planned = passes_of(manager).planned
+        self.logs = PartLogs(manager, trainer)
+        self._draw: PlannedDraw | None = None
+        self._marks: Marks | None = None
+        """The marks of the own batch after its transfer. They are None while that batch is on its way."""
 
-    def begin_transfer(self, parts: Parts) -> None:
-        """Seed the hooks that Lightning calls next, for the own batch of a draw."""
-        self._parts = parts
-        self._own = None
-        seed(_transfer_key(parts.members[-1]), global_generators())
+    def begin_transfer(self, draws: Sequence[PlannedDraw]) -> None:
+        """Take each loader's latest draw, and seed the hooks that Lightning calls next for the own batch."""
+        members = [self._combined(parts) for parts in zip(*(draw.members for draw in draws), strict=True)]
+        self._draw = replace(draws[-1], members=members)
+        self._draw.traces.include([one for one in self._trainer.callbacks if not is_from_lightning(one)])
+        self._marks = None
+        seed(_transfer_key(members[-1]), global_generators(self._planned.seed.gpus))
+
+    def _combined(self, parts: Sequence[PlannedPart]) -> PlannedPart:
+        """Return the part that has one planned rank's batch from each loader, as Lightning arranges them."""
+        if len(parts) > 1 and any(part.is_filler for part in parts):
+            raise ConfigError(
+                "with planned_batch and several training loaders, a planned rank has run out of lanes. "
+                "Let the lanes repeat, and limit the number of steps"
+            )
+        batch = Unloaded(lambda: inside.combine(self._trainer, [part.loaded() for part in parts]))
+        is_held = not any(type(part.batch) is Unloaded for part in parts)
+        return replace(parts[-1], batch=batch.load() if is_held else batch)
 
     def end_transfer(self, batch: Any) -> None:
         """Record a batch that Lightning has moved to the device, if it is that own batch."""
-        if self._parts is not None and self._own is None:
-            self._own = batch, marks_of([*tensors_within(batch)])
-            seed(self._parts.key, global_generators())
+        if self._draw is not None and self._marks is None:
+            own = self._draw.members[-1]
+            own.batch = batch
+            own.is_moved = True
+            self._marks = marks_of([*tensors_within(batch)])
+            seed(self._draw.key, global_generators(self._planned.seed.gpus))
+
+    def item(self) -> Parts:
+        """Return the parts of the latest draw."""
+        assert self._draw is not None, "a batch was drawn"
+        assert self._marks is not None, "it was moved to the device"
+        now = marks_of([*tensors_within(self._draw.members[-1].batch)])
+        if self._marks.versions and not self._marks.matches(now):
+            raise ConfigError(_EDITED)
+        self._marks = marks_of(())  # LBFGS calls the closure again, after `training_step` has had the batch.
+        return _ModuleParts(self._manager, self._draw, self._trainer, self.logs)
 
     def make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return Lightning's closure for a batch, extended to all parts of the latest draw."""
@@ -58,37 +111,13 @@ class PartRunner:
         return closure
 
     def _run(self, closure: Any, run: Callable[[], Any]) -> Any:
-        parts = self._parts
         plugin = self._trainer.precision_plugin
-        module = self._trainer.lightning_module
-        assert parts is not None, "a batch was drawn"
-        assert self._own is not None, "it was moved to the device"
-        own, marks = self._own
-        if marks.versions and not marks.matches(marks_of([*tensors_within(own)])):
-            raise ConfigError(_EDITED)
-        self._own = (
-            own,
-            marks_of(()),
-        )  # LBFGS calls the closure again, after `training_step` has had the batch.
+        parts = self.item()
         # `on_after_backward` runs once, because it would otherwise see the sum of only some parts.
         with inside.reset_beforehand(closure), patched(plugin, post_backward=lambda loss, _: loss):
-            for part in parts.run():
-                is_own = part is parts.members[-1]
-                log = partial(self._log, module.log) if is_own else lambda *_, **__: None
-                extra = [] if is_own else [self._transfer(part)]
-                with patched(self._trainer.strategy, extra_batch=extra), patched(module, log=log):
+            for _, batch in parts.run():
+                with patched(self._trainer.strategy, part_batch=[batch]):
                     result = run()
         if result.closure_loss is not None:
-            plugin.post_backward(result.closure_loss, module)
+            plugin.post_backward(result.closure_loss, self._trainer.lightning_module)
         return result
-
-    def _transfer(self, part: PlannedPart) -> Any:
-        if not part.is_moved:
-            with seeded(_transfer_key(part), global_generators()):
-                part.batch = inside.transfer(self._trainer, part.batch)
-                part.is_moved = True
-        return part.batch
-
-    def _log(self, log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        with self._passes.planned.allowing_collectives():
-            log(*args, **kwargs)

@@ -55,8 +55,8 @@ class Steps(CommonStrategy):
     iterations: Iterations
     _replica: Replica | None
     _shared: SharedState
-    extra_batch: Sequence[Any] = ()
-    """While `training_step` runs for an absent rank, this holds that rank's batch."""
+    part_batch: Sequence[Any] = ()
+    """While `training_step` runs for a part of `planned_batch`, this holds the part's batch."""
 
     def _reset_steps(self) -> None:
         self._wrappers: list[Optimizer] = []
@@ -117,6 +117,8 @@ class Steps(CommonStrategy):
             if self._torchmetrics is None or batch_idx == 0:
                 self._torchmetrics = metrics_of(module)
             self._metrics_before = save_totals(self._torchmetrics, inside.logged_totals(module.trainer))
+            if (runner := self.loaders.runner) is not None:
+                self._metrics_before.add(runner.logs.save_entries(), runner.logs.load_entries)
             self.iterations.begin(partial(self._take_back, save_counters(module.trainer, is_counted=True)))
         elif batch_idx == 0:
             self.iterations.keep()  # Lightning cannot return to the step's batches in the previous epoch.
@@ -134,7 +136,7 @@ class Steps(CommonStrategy):
 
         When a failed step is repeated, a newly read batch replaces the one that Lightning passes.
         """
-        args = (*self.extra_batch, *(self._substitute or args)[len(self.extra_batch) :])
+        args = (*self.part_batch, *(self._substitute or args)[len(self.part_batch) :])
         self._in_training_step = True
         try:
             if not self.lightning_module.automatic_optimization:
@@ -341,6 +343,8 @@ class Steps(CommonStrategy):
             num_batches = self._num_batches
             if num_batches == 1:
                 self.iterations.protect(is_batch=True)
+            if self.loaders.runner is not None:
+                args = (self.loaders.runner.item(), *args[1:])
             try:
                 output = self._forward(*args)
             except _NotCommitted:

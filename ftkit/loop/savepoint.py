@@ -25,9 +25,9 @@ from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
 
-_CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
+CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
 """The most frequent immutable types. A container of nothing else is copied without a loop in Python."""
-_CONTAINERS = (dict, list, deque, set, bytearray)
+CONTAINERS = (dict, list, deque, set, bytearray)
 _UNKNOWN = AboutResult(
     "the state holds a value of the type %s, which ftkit cannot restore after a failed step. Use numbers, "
     "tensors, arrays, lists and dicts, and give a model or a generator its own name in `state`"
@@ -50,25 +50,35 @@ class Savepoint:
         self._states: list[tuple[Any, Callable[[Any], object] | None]] = []
         self.copies: dict[int, tuple[Any, Any]] = {}
         """Each container, tensor and array by its id, with a copy of its content."""
+        self._left_out: set[int] = set()
         self.nbytes = 0
         """The size of the copied tensors and arrays."""
 
     def add(
-        self, state: Any, load: Callable[[Any], object] | None = None, *, below: float = math.inf
+        self,
+        state: Any,
+        load: Callable[[Any], object] | None = None,
+        *,
+        below: float = math.inf,
+        is_shallow: bool = False,
     ) -> Savepoint:
         """Remember a nested state, and return this savepoint.
 
         `load` gives the restored state back to its owner, which live objects do not need. Only tensors of
         less than `below` bytes are copied. Pass 0 if the owner replaces its tensors and never writes to them.
+        With `is_shallow`, only containers, arrays and tensors that autograd does not follow are remembered.
         """
         self._states.append((state, load))
-        constants = _CONSTANTS if below else _CONSTANTS | {torch.Tensor}
+        constants = CONSTANTS if below else CONSTANTS | {torch.Tensor}
         waiting = [state]
         while waiting:
             value = waiting.pop()
             if type(value) in constants or id(value) in self.copies:
                 continue
-            if isinstance(value, _CONTAINERS):
+            if is_shallow and not _is_data(value):
+                self._left_out.add(id(value))
+                continue
+            if isinstance(value, CONTAINERS):
                 self.copies[id(value)] = value, dict(value) if isinstance(value, dict) else list(value)
             elif _is_array(value):
                 size = math.prod(value.shape) * value.itemsize
@@ -87,7 +97,7 @@ class Savepoint:
     def restore(self) -> None:
         """Give each object its content back, and then load the states in the order of their addition."""
         for value, content in self.copies.values():
-            if isinstance(value, _CONTAINERS):
+            if isinstance(value, CONTAINERS):
                 _refill(value, content)
             else:
                 overwrite(value, content)
@@ -98,11 +108,11 @@ class Savepoint:
     def export(self) -> Any:
         """Return the last state as it was when it was added. It shares only the copied tensors and arrays."""
         known = {
-            key: copy.copy(one) if isinstance(one, _CONTAINERS) else saved
+            key: copy.copy(one) if isinstance(one, CONTAINERS) else saved
             for key, (one, saved) in self.copies.items()
         }
         for key, (value, content) in self.copies.items():
-            if isinstance(value, _CONTAINERS):
+            if isinstance(value, CONTAINERS):
                 _refill(known[key], copy.deepcopy(content, known))
         return copy.deepcopy(self._states[-1][0], known)
 
@@ -114,6 +124,8 @@ class Savepoint:
             before, now = waiting.pop()
             if type(before) is not type(now):
                 return False
+            if before is now and id(before) in self._left_out:
+                continue
             if id(before) in self.copies:
                 if (id(before), id(now)) in seen:
                     continue
@@ -154,11 +166,17 @@ def _is_array(value: Any) -> bool:
     return isinstance(value, np.ndarray) and not value.dtype.hasobject
 
 
+def _is_data(value: Any) -> bool:
+    if isinstance(value, torch.Tensor):
+        return not (value.requires_grad or isinstance(value, torch.nn.Parameter))
+    return isinstance(value, (*CONTAINERS, tuple, np.ndarray))
+
+
 def _parts(value: Any) -> Collection[Any]:
     """Return the values within a value. The keys of a dict are constants."""
     if isinstance(value, dict):
         return value.values()
-    if isinstance(value, (*_CONTAINERS, tuple)):
+    if isinstance(value, (*CONTAINERS, tuple)):
         return value
     if isinstance(value, torch.Tensor):
         return [*plain_tensors([value])] if hasattr(value, "__tensor_flatten__") else ()
@@ -175,7 +193,7 @@ def _has_attributes(kind: type) -> bool:
     if kind is SimpleNamespace or (kind.__dictoffset__ and not is_foreign):
         return True
     is_function = "__call__" in dir(kind) and not issubclass(kind, torch.nn.Module)
-    if kind.__hash__ in (None, object.__hash__) and not (is_function or kind in (slice, *_CONSTANTS)):
+    if kind.__hash__ in (None, object.__hash__) and not (is_function or kind in (slice, *CONSTANTS)):
         logger.warning(_UNKNOWN, f"{kind.__module__}.{kind.__qualname__}")
     return False
 
@@ -189,7 +207,8 @@ def _refill(value: Any, content: Any) -> None:
 
 def overwrite(value: Any, content: Any) -> None:
     """Give a tensor or an array the shape and the elements of `content`."""
-    if has_same_bits(value, content):  # The memory of a constant may not be writable.
+    # The host memory of a constant may not be writable, whereas a comparison would wait for a GPU.
+    if not getattr(value, "is_cuda", False) and has_same_bits(value, content):
         return
     if isinstance(value, np.ndarray):
         if value.shape != content.shape:
@@ -210,5 +229,5 @@ def _look_alike(before: Any, now: Any) -> bool:
         return set(before) == set(now) if isinstance(now, set) else [*before] == [*now]
     if _is_array(now):
         return has_same_bits(now, before)
-    is_plain = not (isinstance(now, (*_CONTAINERS, tuple, torch.Tensor)) or _has_attributes(now.__class__))
+    is_plain = not (isinstance(now, (*CONTAINERS, tuple, torch.Tensor)) or _has_attributes(now.__class__))
     return not is_plain or before is now or repr(before) == repr(now)  # NaN does not equal itself.

@@ -129,10 +129,13 @@ NAMES = {
         ".trainer.connectors.logger_connector:_LoggerConnector": (
             "_callback_metrics _first_loop_iter _logged_metrics"
         ),
+        ".trainer.connectors.logger_connector.result:": "extract_batch_size",
+        ".trainer.connectors.logger_connector.result:_ResultCollection": "log",
         ".trainer.connectors.logger_connector.result:_Metadata": "forked_name is_mean_reduction on_epoch",
         ".trainer.connectors.logger_connector.result:_ResultMetric": "has_reset is_tensor",
         ".trainer.setup:": "_val_check_time_interval",
-        ".utilities:CombinedLoader": "_mode",
+        ".utilities:CombinedLoader": "_mode _spec",
+        ".utilities.combined_loader:": "tree_unflatten",
         ".utilities.exceptions:": "_TunerExitException",
     },
     "lightning.fabric": {

@@ -118,7 +118,7 @@ class EpochLoader(LoaderProxy):
     def begin_step(self) -> None:
         """Start counting the batches of a new or repeated step."""
         self._num_drawn = 0
-        self.runner.drawn.clear()
+        self.runner.begin_step()
 
     def __iter__(self) -> Iterator[Any]:
         """Return this object, which continues from the job's current data position."""
@@ -138,6 +138,6 @@ class EpochLoader(LoaderProxy):
                 batch = next(iter(self.batches))
         self._num_drawn += 1
         if self._manager.settings.planned_batch:
-            self.runner.drawn.append(self.batches.parts)
+            self.runner.add(self.batches.parts)
         accelerator = self._trainer.accelerator
         return send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -9,61 +10,126 @@ from typing import Any
 import torch
 
 from ftkit.accelerate.processes import Processes
-from ftkit.data.parts import Parts, PlannedPart
+from ftkit.data.parts import Parts, PlannedDraw, PlannedPart
 from ftkit.data.proxy import patched
-from ftkit.manager import Manager, passes_of
+from ftkit.frameworks.prepared import place_of
+from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.transformers import trainer_inside as inside
 
 _IGNORED = -100
 """The label that the Trainer does not count."""
+_LABELS = ("labels", "shift_labels")
+
+
+class _Counted(Sequence[Any]):
+    """The batches of some parts, which are loaded one at a time. A filler's labels do not count."""
+
+    def __init__(self, parts: Sequence[PlannedPart]) -> None:
+        self._parts = parts
+
+    def __len__(self) -> int:
+        return len(self._parts)
+
+    def __getitem__(self, index: Any) -> Any:
+        part = self._parts[index]
+        batch = part.loaded()
+        if not part.is_filler:
+            return batch
+        return {**batch, **{name: torch.full_like(batch[name], _IGNORED) for name in batch.keys() & _LABELS}}
 
 
 class DrawnParts:
     """The parts that one step has drawn and not run yet."""
 
     def __init__(self, manager: Manager, trainer: Any, processes: Processes) -> None:
+        self._manager = manager
         self._trainer = trainer
         self._processes = processes
         self._passes = passes_of(manager)
-        self.drawn: list[Parts] = []
+        self._drawn: deque[PlannedDraw] = deque()
+        self._loss: Any = 0.0
+        self._num_tokens = 0
+        """This rank's shares of the running step's loss, and of its input tokens."""
+        self._gathered: list[list[Any]] = []
+        """For each extra part of the running draw, the arguments of its calls of `gather_for_metrics`."""
+
+    @property
+    def shares_logs(self) -> bool:
+        """Whether the ranks add up their losses and tokens in each step."""
+        return self._passes.planned.shares_logs
+
+    def begin_step(self) -> None:
+        """Forget the draws and the sums of the previous step."""
+        self._drawn.clear()
+        self._loss = 0.0
+        self._num_tokens = 0
+
+    def add(self, draw: PlannedDraw) -> None:
+        """Keep a draw until `training_step` runs for it."""
+        draw.traces.include([self._trainer], constants=("train_dataset", "eval_dataset"))
+        self._drawn.append(draw)
 
     def count_items(
         self, method: Callable[..., Any], batch_samples: Sequence[Any], device: torch.device
     ) -> Any:
         """Count the labels of all planned ranks' batches, by which the Trainer divides the loss."""
-        if not self.drawn:
+        if not self._drawn:
             return method(batch_samples, device)
-        found = method([_counted(part) for parts in self.drawn for part in parts.members], device)
+        in_order = (part for draw in self._drawn for part in sorted(draw.members, key=lambda one: one.slot))
+        found = method(_Counted([part for part in in_order if not part.is_trial]), device)
         if found is not None and not self._trainer.args.average_tokens_across_devices:
             self._passes.planned.refuse("average_tokens_across_devices=False")
         return found
 
     def run(self, method: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Call `training_step` for the parts of the next draw, and return this rank's share of the loss."""
-        if not self.drawn:
+        """Call `training_step` for the parts of the next draw, and return the loss that the Trainer logs."""
+        if not self._drawn:
             return method(model, inputs, *args, **kwargs)
-        parts = self.drawn.pop(0)
+        draw = self._drawn.popleft()
+        draw.members[-1].batch = inputs
         accelerator = self._trainer.accelerator
-        losses = []
-        parts.members[-1].batch = inputs
-        gather = partial(self._gather_own, accelerator.gather_for_metrics)
+        present = place_of(self._manager)[1]
+        self._gathered = []
+        losses: list[Any] = []
         # The Trainer multiplies a loss per token by the number of processes.
-        size = round(accelerator.num_processes / parts.share)
-        with self._processes.counting(size), patched(accelerator, gather_for_metrics=gather):
-            for part in parts.run():
-                losses.append(method(model, part.batch, *args, **kwargs) * (not part.is_filler))
-        return sum(losses) * parts.share
+        with self._processes.counting(round(present / draw.share)):
+            for part, batch in Parts(self._manager, draw).run():
+                if part.counts and self.shares_logs:
+                    self._num_tokens += inside.count_tokens(self._trainer, batch)
+                calls: list[Any] = []
+                gather = partial(self._gather, accelerator.gather_for_metrics, calls)
+                with patched(accelerator, gather_for_metrics=gather):
+                    loss = method(model, batch, *args, **kwargs)
+                losses.append(loss if part.counts else torch.zeros_like(loss))
+                if part.counts:
+                    self._gathered.append(calls)
+        loss = sum(losses[1:], losses[0]) * draw.share
+        return self._share(loss, present) if self.shares_logs else loss
 
-    def _gather_own(self, gather: Callable[..., Any], data: Any, *args: Any, **kwargs: Any) -> Any:
-        """Gather the metrics of the ranks' own batches, as TRL's trainers do within `compute_loss`."""
+    def _share(self, loss: torch.Tensor, present: int) -> torch.Tensor:
+        """After the step's last batch, return its loss over all planned ranks, and count their tokens."""
+        self._loss = self._loss + loss.double()
+        if self._drawn:  # An exchange would make the ranks wait for each other.
+            return torch.zeros_like(loss)
+        with adapter_interface(self._manager).channel() as channel:
+            found = channel.sum([float(self._loss) / present, self._num_tokens])
+        mean, num_tokens = found or (float(self._loss), self._num_tokens)
+        self._trainer.state.num_input_tokens_seen += round(num_tokens)
+        return torch.full_like(loss, mean)
+
+    def _gather(
+        self, gather: Callable[..., Any], calls: list[Any], data: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Gather a metric within `compute_loss`, as TRL's trainers do. The own part sends those of all."""
+        earlier = [others[len(calls)] for others in self._gathered if len(calls) < len(others)]
+        calls.append(data)
         if self._passes.more_follow:
             return data
-        with self._passes.planned.allowing_collectives():
+        if (
+            earlier
+            and isinstance(data, torch.Tensor)
+            and len({one.shape[1:] for one in (data, *earlier)}) == 1
+        ):
+            data = torch.cat([one.detach().reshape(-1, *one.shape[1:]) for one in (data, *earlier)])
+        with self._passes.planned.own_collectives():
             return gather(data, *args, **kwargs)
-
-
-def _counted(part: PlannedPart) -> Any:
-    """Return a part's batch, without its labels if it is a filler."""
-    if not part.is_filler:
-        return part.batch
-    labels = part.batch.keys() & {"labels", "shift_labels"}
-    return {**part.batch, **{name: torch.full_like(part.batch[name], _IGNORED) for name in labels}}

@@ -180,7 +180,10 @@ class TrainCall:
         self._replica = replicate_model(manager, trainer.model, **options)
         self._runtime.follow_scaler(trainer.accelerator.scaler)
         self._limits = StepLimits(manager, trainer)
-        self._parts = TrainerParts(trainer, optimizer, self._limits, self._runtime.objects().values())
+        planned = passes_of(manager).planned
+        self._parts = TrainerParts(
+            trainer, optimizer, self._limits, self._runtime.objects().values(), shares_loss=planned.may_lack
+        )
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         state_of(manager).postpone_saves_while(self._is_between_epochs)
         if trainer.state.global_step:
@@ -298,7 +301,8 @@ class TrainCall:
         """
         repeated = self._repeated_inputs
         self._repeated_inputs = None
-        method(inputs if repeated is None else repeated)
+        if not self._loader.runner.shares_logs:  # Otherwise the parts have counted their tokens.
+            method(inputs if repeated is None else repeated)
 
     def check_committed(self) -> None:
         """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""

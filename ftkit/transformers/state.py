@@ -8,6 +8,7 @@ attributes of the Trainer and its callbacks: other models (reference, teacher, r
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -57,9 +58,19 @@ class TrainerParts:
     """
 
     def __init__(
-        self, trainer: Any, optimizer: Optimizer, limits: StepLimits, declared: Collection[object]
+        self,
+        trainer: Any,
+        optimizer: Optimizer,
+        limits: StepLimits,
+        declared: Collection[object],
+        *,
+        shares_loss: bool,
     ) -> None:
-        """The objects in `declared` carry their own state, so nothing else of them is sent."""
+        """The objects in `declared` carry their own state, so nothing else of them is sent.
+
+        `shares_loss` means that each replica adds up the loss of the whole job.
+        """
+        self._shares_loss = shares_loss
         self._declared = declared
         self._trainer = trainer
         self._optimizer = optimizer
@@ -92,6 +103,7 @@ class TrainerParts:
                 if _holds_only_tensors(value)
             },
             "adalora": self._scores(),
+            **({"loss": json.dumps(inside.save_loss(trainer))} if self._shares_loss else {}),
             **self.counters(),
             **self.unfinished,
         }
@@ -143,7 +155,10 @@ class TrainerParts:
                 )
         self._load_scores(send_to_device(state["adalora"], device))
         self.unfinished = {"evaluation": state["evaluation"]} if "evaluation" in state else {}
-        inside.restart_loss(trainer)  # this process has not computed the earlier steps
+        if self._shares_loss and "loss" in state:
+            inside.load_loss(trainer, json.loads(state["loss"]))
+        else:
+            inside.restart_loss(trainer)  # this process has not computed the earlier steps
 
     # -- repeating a step --------------------------------------------------------------------------------
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from transformers import Trainer
 
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 
 SAVE_CHECKPOINT = "_save_checkpoint"
@@ -34,11 +36,33 @@ LOCAL_ATTRIBUTES = frozenset(
     }
 )
 """The attributes of the Trainer that differ between replicas, so that a replica that joins keeps its own."""
+_LOSS_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_total_loss_scalar")
 
 
 def batch_size_of(trainer: Any) -> int:
     """Return the training batch size of one process, which a resumed checkpoint may have changed."""
     return int(trainer._train_batch_size)
+
+
+def count_tokens(trainer: Any, batch: Any) -> int:
+    """Return the input tokens of one batch as the Trainer counts them, or 0 if it does not."""
+    with (
+        patched(trainer.state, num_input_tokens_seen=0),
+        patched(trainer.accelerator, gather=lambda own: own),
+    ):
+        getattr(type(trainer), COUNT_TOKENS)(trainer, batch)
+        return int(trainer.state.num_input_tokens_seen)
+
+
+def save_loss(trainer: Any) -> dict[str, float]:
+    """Return the sums and the step numbers from which the Trainer computes its logged losses."""
+    return {name: getattr(trainer, name) for name in _LOSS_COUNTERS} | {"running": float(trainer._tr_loss)}
+
+
+def load_loss(trainer: Any, saved: Mapping[str, float]) -> None:
+    """Continue the logged losses from a result of `save_loss`."""
+    vars(trainer).update({name: saved[name] for name in _LOSS_COUNTERS})
+    trainer._tr_loss.fill_(saved["running"])
 
 
 def running_loss(trainer: Any) -> torch.Tensor:

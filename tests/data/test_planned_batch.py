@@ -385,13 +385,17 @@ def test_further_replicas_are_spares():
         Settings.resolve({}, planned_batch=True, expected_replicas=3, max_replicas=4)
 
 
-def test_the_price_is_named_once_and_the_goodput_counts_all_batches(replicas, caplog):
+@pytest.mark.parametrize(("present", "warnings"), [(1, 0), (2, 1)])
+def test_the_price_is_named_once_if_passes_idle(replicas, caplog, present, warnings):
+    start = network()
+
     def run(manager, _):
-        train(manager, network(), DataLoader(ROWS, 1))
+        train(manager, copy.deepcopy(start), DataLoader(ROWS, 1))
         return manager.goodput().trained_share
 
-    assert replicas(1, run, **THREE) == [1.0]
-    assert caplog.text.count("a step then takes 3 times as long") == 1
+    assert replicas(present, run, **among(present)) == [1.0] * present
+    assert caplog.text.count("25 % of the passes are idle. A larger planned_world_size") == warnings
+    assert caplog.text.count("are idle") == warnings
 
 
 def test_without_the_setting_a_batch_is_its_only_part():

@@ -77,7 +77,7 @@ def test_lightning_clips_the_gradient_of_all_planned_batches(for_two, accumulate
 
 @pytest.mark.parametrize(
     ("kind", "words"),
-    [(Editing, "must not edit the batch"), (Gathering, "cannot run within"), (Manual, "manual optimization")],
+    [(Editing, "must not edit the batch"), (Gathering, "cannot run within"), (Manual, "read only within")],
 )
 def test_lightning_refuses_before_its_first_update(for_two, kind, words):
     module = kind()

@@ -78,7 +78,8 @@ USED = {
             "_callback_metrics _first_loop_iter _logged_metrics log_metrics(metrics)"
         ),
         f"{TRAINER}/connectors/logger_connector/result.py": (
-            "cumulated_batch_size forked_name(on_step) has_reset is_mean_reduction() is_tensor on_epoch"
+            "cumulated_batch_size forked_name(on_step) has_reset is_mean_reduction() is_tensor on_epoch "
+            "extract_batch_size log(fx,name,value)"
         ),
         f"{TRAINER}/setup.py": "_val_check_time_interval",
         f"{TRAINER}/trainer.py": (
@@ -95,7 +96,7 @@ USED = {
         ),
         "lightning/pytorch/core/optimizer.py": "_optimizer",
         "lightning/pytorch/loggers/wandb.py": "_experiment _wandb_init",
-        "lightning/pytorch/utilities/combined_loader.py": "_mode",
+        "lightning/pytorch/utilities/combined_loader.py": "_mode _spec tree_unflatten",
         "lightning/pytorch/utilities/exceptions.py": "_TunerExitException",
     },
     "frameworks/metrics.py": {"torchmetrics/metric.py": "_computed _defaults _reductions _update_count"},

@@ -19,6 +19,7 @@ from ftkit.runtime.feature import Event, Feature
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.channel import Channel
+from ftkit.runtime.step.planned import REPEATS_TRIAL
 from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
@@ -158,6 +159,8 @@ class StepDriver:
         is_counted = not (self._step.is_uncounted or self._step.rank.role is Role.REHEARSING)
         if self._step.passes.planned.may_lack and is_counted:
             self._step.passes.planned.check_step(is_first=not self.current_step())
+            if self._step.passes.planned.has_summed_trial:
+                self._step.report_error(FtkitError(REPEATS_TRIAL))
         is_late = self._step.passes.num_buckets > num_buckets and self._step.has_peers
         if is_late and not (self._warned_of_clipping or self._step.passes.has_framework):
             self._warned_of_clipping = True

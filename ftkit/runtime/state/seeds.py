@@ -6,7 +6,7 @@ because torch, Python and NumPy would draw related numbers from a common one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,13 +14,26 @@ import torch
 import xxhash
 
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
+from ftkit.telemetry.audible import AboutResult, ResultLogger
+
+logger = ResultLogger(__name__)
 
 Generators = Mapping[str, RandomGenerator]
 
+_VARIANT = "seed_variant_"
+_EQUAL_DRAWS = AboutResult(
+    "the script draws random numbers between its loader and the forward pass. With planned_batch, all "
+    "replicas get the same numbers there, although their seeds differ. If each batch needs its own, as for "
+    "noise or mixup, draw them within `ftkit.parts` or a framework's training_step"
+)
 
-def global_generators() -> Generators:
-    """Return the generators of torch, Python and NumPy, and that of the current GPU if it is in use."""
-    return find_generators({}, lambda: None)
+
+def global_generators(gpus: Sequence[int] = ()) -> Generators:
+    """Return the generators of torch, Python and NumPy, and those of `gpus` or else of the current GPU."""
+    found = find_generators({}, lambda: torch.device("cuda", gpus[0]) if gpus else None)
+    for number, gpu in enumerate(gpus[1:], 1):
+        found[f"cuda+{number}"] = RandomGenerator(torch.cuda.default_generators[gpu])
+    return found
 
 
 def seed(key: str, generators: Generators) -> None:
@@ -58,6 +71,14 @@ class JobSeed:
         self._seed = 0
         self._is_per_rank = False
         """Whether that member's ranks had different seeds."""
+        self._variants: dict[int, int] = {}
+        """For ranks that share a batch, the first of them with the same seed. A value of 0 is left out."""
+        self._differs = False
+        """Whether the script has given the replicas different seeds."""
+        self._after_draw: tuple[Generators, list[int]] | None = None
+        self._has_warned = False
+        self.gpus: Sequence[int] = ()
+        """The GPUs that hold the models, in the order of their parameters."""
         self.is_settled = False
         """Whether a step has been committed with the seed."""
 
@@ -65,16 +86,43 @@ class JobSeed:
         """Let `base` stand for the seed that `Manager.seed` has derived from it and from the replica's id."""
         self._names = {seed: f"{base}/{self._group_rank}"}
 
+    def cover(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Seed the generator of each GPU that holds one of these parameters."""
+        self.gpus = [*dict.fromkeys(one.get_device() for one in parameters if one.is_cuda)]
+
     def own(self) -> bytes:
         """Return this process's proposal, which is the script's last seed before the first batch."""
         if self._own is None:
             self._own = self._names.get(torch.initial_seed(), str(torch.initial_seed()))
         return self._own.encode()
 
-    def adopt(self, proposals: Sequence[bytes]) -> None:
-        """Use the proposals of the first member's ranks."""
-        self._seed = xxhash.xxh64_intdigest(proposals[0]) >> 11
-        self._is_per_rank = len(set(proposals)) > 1
+    def adopt(self, proposals: Sequence[Sequence[bytes]], sharing: int) -> None:
+        """Use the first member's proposals. Each `sharing` consecutive ranks of a member read one batch."""
+        first = [*proposals[0]]
+        self._seed = xxhash.xxh64_intdigest(first[0]) >> 11
+        self._is_per_rank = len(set(first)) > 1
+        self._variants = {at: first.index(one) for at, one in enumerate(first[:sharing]) if one != first[0]}
+        self._differs = self._own in self._names.values() or any(one[0] != first[0] for one in proposals)
+
+    def variant(self, sharing: int) -> str:
+        """Return the ending that tells this rank's keys from those of the other ranks with its batch."""
+        found = self._variants.get(self._group_rank % sharing)
+        return f"/{found}" if found else ""
+
+    def begin_step(self, key: str, generators: Generators, *, is_common: bool) -> None:
+        """Seed the code that follows a draw. `is_common` means that all replicas pass the same key."""
+        seed(key, generators)
+        if is_common and self._differs and not self._has_warned:
+            self._after_draw = generators, [one.hash(0) for one in generators.values()]
+
+    def check_draws(self) -> None:
+        """Warn if the script has drawn numbers since `begin_step` that differ between the ranks of DDP."""
+        if self._after_draw is not None:
+            generators, hashes = self._after_draw
+            self._after_draw = None
+            if hashes != [one.hash(0) for one in generators.values()]:
+                self._has_warned = True
+                logger.warning(_EQUAL_DRAWS)
 
     def settle(self) -> None:
         """Keep the seed for the rest of the job."""
@@ -88,16 +136,24 @@ class JobSeed:
     def begin_head(self, epoch: int) -> None:
         """Seed the code at the start of an epoch. That of the first epoch has the script's own seed."""
         if self.is_settled and epoch:
-            seed(self.key("head", epoch, follows_script=True), global_generators())
+            seed(self.key("head", epoch, follows_script=True), global_generators(self.gpus))
 
     def state_dict(self) -> dict[str, int]:
         """Return the seed once it is settled."""
-        return {"seed": self._seed, "seed_per_rank": int(self._is_per_rank)} if self.is_settled else {}
+        if not self.is_settled:
+            return {}
+        variants = {f"{_VARIANT}{rank}": variant for rank, variant in self._variants.items()}
+        flags = {"seed_per_rank": int(self._is_per_rank), "seed_per_replica": int(self._differs)}
+        return {"seed": self._seed, **flags, **variants}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Adopt the seed of a peer or a checkpoint. A job may turn the setting on when it resumes."""
         self.is_settled = "seed" in state
-        self._seed, self._is_per_rank = int(state.get("seed", 0)), bool(state.get("seed_per_rank"))
+        self._seed = int(state.get("seed", 0))
+        self._is_per_rank = bool(state.get("seed_per_rank"))
+        self._differs = bool(state.get("seed_per_replica"))
+        names = [name for name in state if name.startswith(_VARIANT)]
+        self._variants = {int(name.removeprefix(_VARIANT)): int(state[name]) for name in names}
 
 
 class SeedingIndices:

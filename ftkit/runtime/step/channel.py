@@ -69,11 +69,22 @@ class Channel:
         The script may keep the sums, so the step is repeated if a replica dies afterwards. Otherwise that
         replica's batch would count now, and again when a survivor trains on it.
         """
+        self._step.passes.planned.note_sum()
         return self._ask(
             lambda votes, limit: votes.totals(values, timeout_s=limit),
             BallotBox.totals,
             by_all_ranks=by_all_ranks,
             binds=True,
+        )
+
+    def sum(self, values: Sequence[float]) -> list[float] | None:
+        """Return the sums over all ranks, also within a step of a sharded model. All ranks must call this."""
+        planned = self._step.passes.planned
+        planned.refuse_in_part("PlannedSum.total()")
+        with planned.own_collectives():
+            totals = self.totals(values)
+        return (
+            self._add_planes(totals, len(values)) if self._step.started or self._step.committing else totals
         )
 
     def _add_planes(self, totals: list[float] | None, length: int) -> list[float] | None:
@@ -97,6 +108,8 @@ class Channel:
             ]
             return [part for ranks in zip(*planes, strict=True) for part in ranks]
 
+        if binds:
+            self._step.passes.planned.note_sum()
         return self._ask(lambda votes, limit: votes.all_gather(payload, timeout_s=limit), within, binds=binds)
 
     def exchange(self, payload: bytes) -> list[bytes] | None:

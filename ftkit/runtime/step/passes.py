@@ -6,8 +6,8 @@ only if its backward pass has completed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import contextmanager
 from typing import Protocol
 
 import torch
@@ -39,8 +39,12 @@ class Averager(Protocol):
     def before_parts(self) -> None:
         """Give all ranks the same buffers for the parts of `planned_batch`."""
 
-    def unchanged(self) -> AbstractContextManager[None]:
-        """Return a context that undoes what its forward passes do to the model."""
+    def back_up_buffers(self) -> Callable[[], None]:
+        """Return a function that undoes what later passes do to the buffers and to the extra state."""
+
+    @property
+    def modules(self) -> Iterable[torch.nn.Module]:
+        """The model's modules."""
 
     def state_dict(self) -> object:
         """Return the wrapper's metadata, which is sent to joining replicas so that all have the same."""
@@ -118,7 +122,6 @@ class Passes:
         """Reset the record for a new step."""
         self.step += 1
         self.norms.begin()
-        self.planned.has_stray_pass = False
         self._is_from_loader = False
         self.num_batches = 0
         """The number of batches that ftkit's loaders have yielded in this step."""
@@ -280,15 +283,16 @@ class Passes:
             self._fillers.append(stands_in)
 
     @contextmanager
-    def part(self, *, is_last: bool, is_filler: bool) -> Iterator[None]:
+    def part(self, *, is_last: bool, is_filler: bool, is_trial: bool) -> Iterator[None]:
         """Record that a part of `planned_batch` runs. Only a draw's last part may average the gradients."""
         self.planned.in_part = self.planned.may_lack
+        self.planned.in_trial = is_trial
         self.more_follow = not is_last
         self.is_muted = self.stands_in = is_filler
         try:
             yield
         finally:
-            self.planned.in_part = self.more_follow = self.is_muted = False
+            self.planned.in_part = self.planned.in_trial = self.more_follow = self.is_muted = False
 
     def note_parts(self, fraction: float) -> None:
         """Record which fraction of a draw's parts this rank runs."""
@@ -336,6 +340,7 @@ class Passes:
     def note_allreduce(self) -> None:
         """Count an all-reduce of the script."""
         self.planned.refuse_in_part("an all-reduce")
+        self.planned.note_sum()
         self.num_allreduces += 1
 
     def note_bucket(self) -> None:
@@ -377,5 +382,6 @@ class Passes:
     def end(self) -> None:
         """Average the remaining gradients, because no further backward pass follows in this step."""
         self.planned.refuse_in_part("an optimizer's step or a call that averages the gradients")
-        for end in self._ends:
-            end()
+        with self.planned.own_collectives():
+            for end in self._ends:
+                end()

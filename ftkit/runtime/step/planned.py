@@ -19,6 +19,10 @@ USE_PARTS = (
     "with planned_batch, a rank may have to train on several batches of its prepared loader at once. Run the "
     "forward and backward pass in an inner loop, `for batch in ftkit.parts(batch)` (docs/planned-batch.md)"
 )
+REPEATS_TRIAL = (
+    "the job's first step runs one batch twice, to try out an absence, and the script may have counted both "
+    "in a sum over the ranks. The step is repeated without that trial; ftkit.PlannedSum avoids this"
+)
 
 
 class PlannedBatch:
@@ -30,13 +34,41 @@ class PlannedBatch:
             settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
         )
         """Whether the setting is on, and a step may lack one of the planned replicas."""
+        self.shares_logs = False
+        """Whether the adapters exchange their logged values in this step. A peer of ftkit 0.8.0 does not."""
         self.in_part = False
         """Whether a part is running in such a job."""
+        self.in_trial = False
+        """Whether that part is the trial of a job's first step, which does not count."""
+        self._has_shown_trial = False
+        """Whether the script's own loop has got a trial in the running step."""
+        self.has_summed_trial = False
+        """Whether the script has run a collective since then, so that the step must be repeated."""
+        self._skips_trial = False
         self.fraction: float | None = None
         """This rank's fraction of the latest draw's parts, or None if it has drawn none yet."""
         self.has_stray_pass = False
         """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
         self.seed = JobSeed(0 if settings is None else settings.group_rank)
+
+    @property
+    def needs_trial(self) -> bool:
+        """Whether a rank with only one part must try out an absence now."""
+        return self.may_lack and not (self.seed.is_settled or self._skips_trial)
+
+    def begin_step(self, revision: int) -> None:
+        """Reset the record for a new step, whose members all have this revision of the protocol."""
+        self.shares_logs = self.may_lack and revision > 0
+        self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
+
+    def show_trial(self) -> None:
+        """Record that the script's own loop gets a trial, which its variables may count as a batch."""
+        self._has_shown_trial = True
+
+    def note_sum(self) -> None:
+        """Record a collective of the script. Only that can turn such a count into a number for the model."""
+        if self._has_shown_trial and backward_id() == OUTSIDE:
+            self.has_summed_trial = True
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""
@@ -51,20 +83,22 @@ class PlannedBatch:
         if self.in_part and backward_id() == OUTSIDE:
             raise ConfigError(
                 f"with planned_batch, {what} cannot run within a batch's forward and backward pass, because "
-                "the ranks run different numbers of passes while a replica is absent (docs/planned-batch.md)"
+                "the ranks run different numbers of passes while a replica is absent. To add up a number "
+                "over all batches, such as their tokens, use ftkit.PlannedSum (docs/planned-batch.md)"
             )
 
     @contextmanager
-    def allowing_collectives(self) -> Iterator[None]:
-        """Let an adapter share metrics within a rank's own part, of which each rank has exactly one."""
-        before = self.in_part
-        self.in_part = False
+    def own_collectives(self) -> Iterator[None]:
+        """Let ftkit run collectives between the parts, or in the own part, of which each rank has one."""
+        before = self.in_part, self._has_shown_trial
+        self.in_part = self._has_shown_trial = False
         try:
             yield
         finally:
-            self.in_part = before
+            self.in_part, self._has_shown_trial = before
 
     def check_step(self, *, is_first: bool) -> None:
         """Refuse a step whose gradients do not come from parts. `is_first` means the job's first step."""
         if self.has_stray_pass or (is_first and self.fraction is None):
             raise ConfigError(USE_PARTS)
+        self._skips_trial |= self.has_summed_trial

@@ -1,0 +1,194 @@
+"""Undo what a part does to the models' attributes and buffers, and to the objects in `state`.
+
+An extra part is undone at once, so a rank ends a step as if it had run only its own batch. The own part is
+undone if its step fails. A metric of torchmetrics keeps the extra batches, because it adds up the totals of
+all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from operator import is_
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from ftkit.loop.savepoint import CONSTANTS, CONTAINERS, Savepoint
+from ftkit.manager import Manager, passes_of, state_of
+from ftkit.runtime.state.generators import RandomGenerator
+from ftkit.runtime.state.hidden import report
+from ftkit.runtime.state.objects import load_object, save_object
+from ftkit.runtime.state.torch_inside import buffers_of
+
+_OF_TORCH = frozenset(vars(nn.Module()))
+_MUTABLE = (*CONTAINERS, tuple, np.ndarray, torch.Tensor)
+_LARGE_BYTES = 2**20
+_LARGE_LENGTH = 1000
+"""A value of this size counts as a constant, such as a dataset, if no part of a first step changes it."""
+_MISSING = object()
+
+Table = dict[str, Any]
+
+
+class _Value(NamedTuple):
+    """A value that a part may change in place."""
+
+    name: tuple[int, str]
+    """Its holder's id, and its name there."""
+    read: Callable[[], Any]
+    load: Callable[[Any], object] | None = None
+
+
+def _is_metric(holder: object) -> bool:
+    return "distributed_available_fn" in vars(holder)
+
+
+class _Mark:
+    """The attributes of some objects, and the contents of some values, at one moment."""
+
+    def __init__(self, holders: Sequence[object], values: Iterable[_Value], *, on_host: bool) -> None:
+        buffers = (buffers_of(holder) for holder in holders if isinstance(holder, nn.Module))
+        tables: list[Table] = [*map(vars, holders), *filter(None, buffers)]
+        self._tables = [(table, {**table}) for table in tables]
+        self.contents = [
+            (value, Savepoint(on_host=on_host).add(value.read(), value.load, is_shallow=value.load is None))
+            for value in values
+        ]
+
+    def assignments(self) -> list[tuple[Table, str, Any]]:
+        """Return each attribute that has been assigned or deleted since, with its earlier value."""
+        return [
+            (now, key, before.get(key, _MISSING))
+            for now, before in self._tables
+            if len(now) != len(before) or not all(map(is_, now.values(), before.values()))
+            for key in now.keys() | before.keys()
+            if now.get(key, _MISSING) is not before.get(key, _MISSING)
+        ]
+
+    def undo(self, assignments: Iterable[tuple[Table, str, Any]]) -> None:
+        """Take back a result of `assignments`, and give the values their contents back."""
+        for table, key, value in assignments:
+            if value is _MISSING:
+                table.pop(key, None)
+            else:
+                table[key] = value
+        for value, content in self.contents:
+            if value.load is None or not content.equals(value.read()):
+                content.restore()
+
+
+class Traces:
+    """What the parts of one process may change."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._passes = passes_of(manager)
+        self._objects = state_of(manager).objects
+        self._holders: Sequence[object] = ()
+        self._ignored = _OF_TORCH
+        self._is_learning = True
+        self._constants: set[tuple[int, str]] = set()
+        self._changed: set[tuple[int, str]] = set()
+        self._of_own_parts: list[Callable[[], None]] = []
+        self._drawn_in = self._ran_in = 0
+        manager.on_commit(self._end_learning)
+        manager.on_abort(self._undo_own_parts)
+        manager.on_heal(self._of_own_parts.clear)
+
+    def include(self, holders: Sequence[object], constants: Iterable[str] = ()) -> None:
+        """Also undo the attributes of a framework's objects, except the contents of those in `constants`."""
+        self._holders = holders
+        self._ignored = _OF_TORCH.union(constants)
+
+    def note_draw(self) -> None:
+        """Keep the traces of earlier steps. Until now, a further update on their batch could have failed."""
+        if self._drawn_in != self._passes.step:
+            self._drawn_in = self._passes.step
+            self._of_own_parts.clear()
+
+    def begin(self) -> Undoing:
+        """Return the object that undoes the parts of one loop."""
+        return Undoing(self, [replica.back_up_buffers for replica in self._passes.replicas])
+
+    def mark(self, *, with_metrics: bool) -> _Mark:
+        """Remember all that a part may change, except the contents of the prepared models' buffers."""
+        wrapped = {id(one): one for replica in self._passes.replicas for one in replica.modules}
+        others: dict[int, nn.Module] = {}
+        values = []
+        for name, item in self._objects.by_name.items():
+            if isinstance(item, nn.Module):
+                others |= {id(one): one for one in item.modules() if id(one) not in wrapped}
+            elif not isinstance(item, torch.optim.Optimizer | RandomGenerator | Iterable):
+                values.append(_Value((0, name), partial(save_object, item), partial(load_object, item)))
+        holders = [*wrapped.values(), *others.values(), *self._holders]
+        holders = [holder for holder in holders if with_metrics or not _is_metric(holder)]
+        for holder in holders:
+            table = vars(holder)
+            for key in table.keys() - self._ignored:
+                is_mutable = type(table[key]) not in CONSTANTS and isinstance(table[key], _MUTABLE)
+                if is_mutable and not (type(table[key]) is tuple and {*map(type, table[key])} <= CONSTANTS):
+                    values.append(_Value((id(holder), key), partial(_itself, table[key])))
+            if id(holder) in others:
+                buffers = buffers_of(others[id(holder)]).items()
+                values += [_Value((id(holder), key), partial(_itself, one)) for key, one in buffers]
+        if not self._is_learning:
+            values = [value for value in values if value.name not in self._constants]
+        return _Mark(holders, values, on_host=self._is_learning)
+
+    def learn(self, mark: _Mark) -> None:
+        """In the first step, find the large values that a part has left as they were."""
+        if self._is_learning:
+            for value, content in mark.contents:
+                lengths = (len(one) for _, one in content.copies.values() if isinstance(one, CONTAINERS))
+                if content.nbytes >= _LARGE_BYTES or sum(lengths) >= _LARGE_LENGTH:
+                    (self._constants if content.equals(value.read()) else self._changed).add(value.name)
+
+    def _end_learning(self) -> None:
+        if self._is_learning and self._of_own_parts:
+            self._is_learning = False
+            self._constants -= self._changed
+            report("assumes that no part changes the large values", (name for _, name in self._constants))
+
+    def keep_for_failure(self, mark: _Mark) -> None:
+        """Prepare to undo an own part, which has just ended."""
+        self._ran_in = self._passes.step
+        self._of_own_parts.append(partial(mark.undo, mark.assignments()))
+
+    def _undo_own_parts(self) -> None:
+        while self._of_own_parts and self._ran_in == self._passes.step:
+            self._of_own_parts.pop()()
+
+
+def _itself(value: object) -> object:
+    return value
+
+
+class Undoing:
+    """Undoes the parts of one loop. They all begin with the same state, so they share its copy."""
+
+    def __init__(self, traces: Traces, back_ups: Sequence[Callable[[], Callable[[], None]]]) -> None:
+        self._traces = traces
+        self._back_ups = back_ups
+        self._restores: list[Callable[[], None]] = []
+        self._mark = traces.mark(with_metrics=False)
+
+    @contextmanager
+    def part(self, *, is_own: bool, counts: bool) -> Iterator[None]:
+        """Run a part in the block. `counts` is false for a trial or a filler."""
+        mark = self._mark if counts else self._traces.mark(with_metrics=True)
+        stays = is_own and counts
+        if not (stays or self._restores):
+            self._restores = [back_up() for back_up in self._back_ups]
+        try:
+            yield
+        finally:
+            if is_own:
+                self._traces.learn(mark)
+                self._traces.keep_for_failure(mark)
+            if not stays:
+                mark.undo(mark.assignments())
+                for restore in self._restores:
+                    restore()
