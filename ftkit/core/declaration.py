@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+CLASS = "__class__"
+"""The key for the name of a dataclass. A mapping with the same keys lacks it, and is still equal."""
 _CURE = (
     " (ftkit has had to guess the experiment from the command; to end the guessing, declare it with "
     "Manager(config=...), as docs/sweeps.md shows)"
@@ -30,6 +32,7 @@ def other_keys(ours: Declaration | None, theirs: Declaration | None) -> list[str
     if ours is None or theirs is None:
         return ["that only one of them has a config, so that they cannot be compared"]
     keys = [key for key in ours.hashes | theirs.hashes if ours.hashes.get(key) != theirs.hashes.get(key)]
+    keys = [key for key in keys if not key.endswith(CLASS) or (key in ours.hashes and key in theirs.hashes)]
     return [f"the key {key}" for key in keys if not is_excluded(key, ours.excluded + theirs.excluded)]
 
 

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from ftkit.config.secrecy import is_credential, stored_hash, without_renewable
-from ftkit.core.declaration import Declaration, is_excluded
+from ftkit.core.declaration import CLASS, Declaration, is_excluded
 from ftkit.core.experiment import short_hash
 from ftkit.errors import ConfigError
 
@@ -69,7 +69,8 @@ def _as_mapping(value: object) -> Mapping[object, object] | None:
     if isinstance(value, Mapping):
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+        fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+        return dict([*fields.items(), (CLASS, type(value).__name__)])  # Two options may differ only in that.
     return dict(vars(value).items()) if isinstance(value, argparse.Namespace | SimpleNamespace) else None
 
 
@@ -84,7 +85,10 @@ def _leaves(
         try:
             value = entries.get(key, "???")  # Hydra gives the default for a key that still lacks its value.
             inner = dict[object, object](enumerate(_items(value))) if _has_keys(value) else _as_mapping(value)
-            yield from [(name, _plain(value))] if inner is None else _leaves(inner, f"{name}.", excluded)
+            if inner:
+                yield from _leaves(inner, f"{name}.", excluded)
+            else:  # An empty mapping may select an option by its name alone.
+                yield name, _plain(value) if inner is None else {}
         except ConfigError:
             raise
         except Exception as error:  # The message of another library's error may quote a secret.
