@@ -95,6 +95,8 @@ class SampleAllocator:
         The list is kept after the step ends, until the next call of `draw`.
         """
         self._step_is_over = False
+        self._draws_per_step = 1
+        """How many batches the last inner step has used."""
         self._mine = StreamPosition()
         """The samples that are reserved for this replica and have not been drawn yet.
 
@@ -166,11 +168,20 @@ class SampleAllocator:
         return self._known.allocation.trained()
 
     @property
+    def _num_in_step(self) -> int:
+        """How many samples the script has drawn for an inner step that it has yet to make."""
+        return 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
+
+    @property
+    def num_applied(self) -> int:
+        """How many of the drawn samples have entered an update."""
+        return self.num_drawn - self._num_in_step
+
+    @property
     def reached(self) -> int:
         """How many samples this replica knows to be trained on. Only a round completes the data."""
-        in_step = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
         place = self.place
-        own = max(0, self.num_drawn - self._num_done - in_step)
+        own = max(0, self.num_applied - self._num_done)
         averaged = place.num_trained + place.num_skipped
         return averaged + own - (own > 0 and averaged + own == self._known.total)
 
@@ -238,11 +249,11 @@ class SampleAllocator:
     def end_step(self) -> None:
         """Record that an optimizer step has used the samples that were drawn last."""
         self._step_is_over = True
+        self._draws_per_step = max(1, len(self.draws))
 
     def put_back(self) -> None:
         """Hand out the samples of the current inner step again, unless a round has already counted them."""
-        num_samples = 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
-        self.num_drawn = max(self.num_drawn - num_samples, self._captured[1], self._before)
+        self.num_drawn = max(self.num_applied, self._captured[1], self._before)
         self._take_over(self._known)
 
     def mark(self, fragment: int, interval: int) -> None:
@@ -253,12 +264,17 @@ class SampleAllocator:
 
         A sample counts as trained only after every part of the model has been averaged. From these counts,
         the method prepares this replica's progress report for the other replicas.
+
+        The replica asks for the samples of whole inner steps. If its share of the data ended within a step
+        that accumulates gradients, the final round would precede that step's update.
         """
         self._captured = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
+        per_step = max(self._draws_per_step * self.takes, self._num_in_step, 1)
         ahead = max(interval * self.takes, self.num_drawn - self._before)
-        wants = self.num_drawn - min(marks) + _MORE * ahead
-        self._report = HeldProgress(min(marks) - self._num_done, wants, self.takes)
+        steps_ahead = -(-ahead // per_step)
+        wants = self.num_applied - min(marks) + _MORE * steps_ahead * per_step
+        self._report = HeldProgress(min(marks) - self._num_done, wants, per_step)
 
     def merge(self, allocated: Allocated, *, is_dropped: bool = False) -> None:
         """Switch to the samples that the latest synchronization has assigned to this replica.

@@ -33,7 +33,7 @@ class HeldProgress(NamedTuple):
     The number includes the samples that the replica still has.
     """
     batch: int = 1
-    """How many samples the replica takes for one batch, summed over its ranks."""
+    """How many samples the replica takes for one inner step, summed over its ranks."""
     skipped: int = 0
     """How many of the `done` samples were given up instead, because their update was dropped twice."""
 
@@ -69,7 +69,7 @@ class Allocation:
         wanted = sum(missing.values())
         batch = max(report.batch for report in reports.values())
         if left is not None and wanted > 0 and left < wanted + batch:
-            # Near the end each member gets its share in whole batches, and the last gets the remainder.
+            # Near the end each member gets its share in whole steps, and the last gets the remainder.
             asked = given = 0
             for name, number in missing.items():
                 asked += number

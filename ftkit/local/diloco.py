@@ -37,9 +37,14 @@ from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.restore_check import StateProbe
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
-from ftkit.telemetry.audible import ResultLogger
+from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
+
+_AFTER_FINAL_ROUND = AboutResult(
+    "this replica has made an update after the final round, so the global parameters lack it. That happens "
+    "if the data ends within a step of several batches. Call sync() on all replicas after the loop"
+)
 
 InnerOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 OuterOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
@@ -244,6 +249,8 @@ class DiLoCo:
         """
         while self._hooks:
             self._hooks.pop().remove()
+        if error is None and self._allocator.finished and self._done > min(self._sent):
+            logger.warning(_AFTER_FINAL_ROUND)
         self._round_thread.close(finished=error is None)
 
     # -- around an inner step --------------------------------------------------------------------------
@@ -313,7 +320,7 @@ class DiLoCo:
         The unit is samples if the script uses ftkit's DataLoader, and optimizer steps otherwise.
         """
         made = self.local_step - (self._resumed_at or 0) - self._num_dry
-        return self._allocator.num_drawn if self._allocator.in_use else made
+        return self._allocator.num_applied if self._allocator.in_use else made
 
     @property
     def _interval(self) -> int:

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -791,6 +792,52 @@ def test_a_schedule_ends_with_the_data(replicas: Replicas) -> None:
         return schedule.last_epoch
 
     assert replicas(2, fn) == [64, 64]
+
+
+def accumulate_by_hand(
+    manager: ftkit.Manager, size: int, per_step: int, *, syncs: bool = False, **options: Any
+) -> tuple[list[int], bool]:
+    """Return the batches of each step, and whether the global parameters hold this replica's last update."""
+    model, sizes = nn.Linear(1, 1), []
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    with ftkit.DiLoCo(manager, model, inner, **options) as local:
+        loader = iter(ftkit.DataLoader(manager, range(size), 2, epochs=1))
+        while batches := [*islice(loader, per_step)]:
+            sizes.append(len(batches))
+            step(inner, torch.ones_like)
+        if syncs:
+            local.sync()
+        own = model.weight.item()
+        with local.global_parameters():
+            return sizes, model.weight.item() == pytest.approx(own, abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("steps", "per_step", "options"),
+    [(45, 2, {}), (47, 3, {"fragment_sync_delay": 2}), (61, 4, {"fragment_sync_delay": None})],
+)
+def test_the_data_of_each_replica_ends_with_a_whole_step(
+    replicas: Replicas, caplog: pytest.LogCaptureFixture, steps: int, per_step: int, options: dict
+) -> None:
+    """The update of a step that is cut short would follow the final round."""
+    size = 2 * per_step * steps
+    (first, has_first), (second, has_second) = replicas(
+        2, lambda manager, _: accumulate_by_hand(manager, size, per_step, sync_every=5, **options)
+    )
+    assert first + second == [per_step] * steps
+    assert has_first
+    assert has_second
+    assert "after the final round" not in caplog.text
+
+
+@pytest.mark.parametrize("syncs", [False, True])
+def test_an_update_after_the_final_round_is_reported_unless_a_sync_follows(
+    replicas: Replicas, caplog: pytest.LogCaptureFixture, syncs: bool
+) -> None:
+    """The data has 91 batches, so one step has only one."""
+    found = replicas(2, lambda manager, _: accumulate_by_hand(manager, 182, 2, syncs=syncs, sync_every=5))
+    assert all(has_last for _, has_last in found) == syncs
+    assert caplog.text.count("after the final round") == (not syncs)
 
 
 def test_a_replica_that_joins_before_a_merge_gets_the_step_count_of_the_job(replicas: Replicas) -> None:
