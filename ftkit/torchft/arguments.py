@@ -44,6 +44,9 @@ NOT_NEEDED = {
 }
 """The arguments that ftkit does not need, each with the reason."""
 
+_HANG_GRACE_S = 24 * 3600.0
+"""torchft kills no replica, so its programs may pause for any time and then rejoin."""
+
 _VARIABLES = {
     "TORCHFT_LIGHTHOUSE": "etcd",
     "TORCHFT_TIMEOUT_SEC": "timeout",
@@ -95,6 +98,8 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
     if is_switched:  # As in torchft, the variable of a timeout overrides the argument.
         environ = child_environment()
         settings |= {name: environ[key] for key, name in _VARIABLES.items() if environ.get(key)}
+        if not is_set("hang_grace"):
+            settings.setdefault("hang_grace", _HANG_GRACE_S)
         if address := lighthouse or environ.get("TORCHFT_LIGHTHOUSE"):
             settings["etcd"], _, query = str(address).partition("?")
             _add_options(settings, dict(parse_qsl(query or _stored_options(settings))))

@@ -130,6 +130,18 @@ def test_torchfts_variables_apply_under_the_switch_and_are_named_otherwise(
         translate((), {"lighthouse_addr": "127.0.0.1:1?size=3"}, is_switched=True)
 
 
+def test_the_switch_spares_a_long_pause_unless_the_user_limits_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torchft's `timeout` limits only its own calls, so its programs evaluate for much longer than that."""
+
+    def grace_s(kind: type[torchft.Manager]) -> float:
+        with kind(None, None, None, 1, timeout=4, alone=True, handle_sigterm=False) as made:
+            return made.settings.hang_grace
+
+    assert (grace_s(switch.Manager), grace_s(torchft.Manager)) == (24 * 3600, 8)
+    monkeypatch.setenv("FTKIT_HANG_GRACE", "30")
+    assert grace_s(switch.Manager) == 30
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("fork_server")
 def test_start_quorum_obeys_its_timeout_and_shrink_only(etcd_url: str, job: str) -> None:
