@@ -25,11 +25,11 @@ jobs:
           - { name: oldest, python: "3.10", command: make oldest }
           - { name: newest, python: "3.15", command: make quick-with TORCH=2.16.0 }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # tests/compat runs the code of earlier releases
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: ${{ matrix.command }}

@@ -31,18 +31,19 @@ jobs:
           - generated-ports
           - generated-pairs
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # tests/compat runs the code of earlier releases
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       # Partitions and the real schedulers need root. Each week's searches begin at other seeds.
       - run: |
-          sudo env "PATH=$(scripts/debian-etcd):$PATH" make ${{ matrix.make }} SEED=$((${{ github.run_number }} * 20000))
+          etcd=$(scripts/debian-etcd) # In a line of its own, a failure of the script ends the job.
+          sudo env "PATH=$etcd:$PATH" make ${{ matrix.make }} SEED=$((${{ github.run_number }} * 20000))
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: results-${{ strategy.job-index }}
           path: build/results
