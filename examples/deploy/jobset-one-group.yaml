@@ -40,8 +40,9 @@ spec:
                     requests: {cpu: "64", memory: 400Gi}
                     limits: {nvidia.com/gpu: 8, memory: 400Gi}
                   # Without an RDMA device, NCCL uses TCP between pods. Add your cluster's resource to the limits, such as
-                  # `rdma/hca: 1` or `vpc.amazonaws.com/efa: 4`, and add IPC_LOCK below, so that NCCL can pin memory.
-                  securityContext: {capabilities: {add: [SYS_NICE]}}  # for NCCL; see docs/gpus.md#containers
+                  # `rdma/hca: 1` or `vpc.amazonaws.com/efa: 4`, and the capability IPC_LOCK, so that NCCL can pin memory.
+                  # Uncomment the next line if `ftkit doctor` asks for it; see docs/gpus.md#containers.
+                  # securityContext: {capabilities: {add: [SYS_NICE]}}
                   env:
                     - name: FTKIT_ETCD
                       value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379

@@ -40,7 +40,8 @@ spec:
                       resources:
                         requests: {cpu: "64", memory: 400Gi}
                         limits: {nvidia.com/gpu: 8, memory: 400Gi}
-                      securityContext: {capabilities: {add: [SYS_NICE]}}  # for NCCL; see docs/gpus.md#containers
+                      # Uncomment the next line if `ftkit doctor` asks for it; see docs/gpus.md#containers.
+                      # securityContext: {capabilities: {add: [SYS_NICE]}}
                       env:
                         - name: FTKIT_ETCD
                           value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379

@@ -35,9 +35,11 @@ FILES_PER_RANK = 4
 PROBE_S = 120.0
 _GET_MEMPOLICY = {"x86_64": 239, "aarch64": 236}
 """The number of that system call, for which the C library has no function."""
+_CUMEM_DRIVER = 12060
+"""The oldest driver with which NCCL uses cuMem host memory, as `cuDriverGetVersion` writes CUDA 12.6."""
 
 _PROBE = """
-import json, sys
+import contextlib, ctypes, json, sys
 found = {}
 try:
     import torch
@@ -51,6 +53,10 @@ try:
         found["gloo_works"] = True
     found["cuda"] = torch.cuda.device_count() if torch.cuda.is_available() else 0
     found["nccl"] = dist.is_available() and dist.is_nccl_available()
+    with contextlib.suppress(OSError, AttributeError):
+        driver = ctypes.c_int()
+        ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(driver))
+        found["driver"] = driver.value
 except BaseException as error:
     found["error"] = f"{type(error).__name__}: {error}"
 print(json.dumps(found))
@@ -105,7 +111,9 @@ def torch_findings() -> list[Diagnosis]:
         text = f"importing torch exited with code {probe.returncode}: {last[0]}"
         return [fail("torch", text, "install a build of torch that suits this machine")]
     found = json.loads(lines[-1])
-    of_gpus = [nccl_abort(child_environment(), allows_numa())] if found.get("cuda") else []
+    of_gpus = (
+        [nccl_abort(child_environment(), allows_numa(), found.get("driver"))] if found.get("cuda") else []
+    )
     return [*judge_torch(found), *of_gpus]
 
 
@@ -117,14 +125,19 @@ def allows_numa() -> bool | None:
     return result == 0 or ctypes.get_errno() != errno.EPERM
 
 
-def nccl_abort(environ: Mapping[str, str], has_numa: bool | None) -> Diagnosis:
+def nccl_abort(environ: Mapping[str, str], has_numa: bool | None, driver: int | None) -> Diagnosis:
     """Check for the settings that take cuMem host memory from NCCL, whose abort then waits for its host."""
     effect = "so NCCL's abort waits for a frozen rank on this host, and keeps its memory meanwhile"
     for name in ("NCCL_CUMEM_ENABLE", "NCCL_CUMEM_HOST_ENABLE"):
         if environ.get(name) == "0":
             return warn("nccl", f"{name} is 0, {effect}", f"unset {name} (docs/gpus.md#containers)")
+    if not driver or driver < _CUMEM_DRIVER:
+        why = "the GPU driver is" if driver else "could not check whether the GPU driver is"
+        return warn(
+            "nccl", f"{why} older than CUDA 12.6, {effect}", "update the driver (docs/gpus.md#containers)"
+        )
     if has_numa:
-        return ok("nccl", "no variable or container setting turns off NCCL's cuMem host memory")
+        return ok("nccl", "no variable, driver or container setting turns off NCCL's cuMem host memory")
     why = "the container refuses" if has_numa is False else "could not check whether a container refuses"
     advice = "use docker run --cap-add SYS_NICE, or add that capability to the pod (docs/gpus.md#containers)"
     return warn("nccl", f"{why} get_mempolicy, {effect}", advice)

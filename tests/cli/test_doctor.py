@@ -277,11 +277,13 @@ def test_a_missing_old_or_broken_torch_fails_the_check() -> None:
 
 
 def test_each_setting_that_makes_nccls_abort_wait_is_named() -> None:
-    assert nccl_abort({"NCCL_CUMEM_ENABLE": "1"}, True).status == "ok"
+    assert nccl_abort({"NCCL_CUMEM_ENABLE": "1"}, True, 12060).status == "ok"
     for name in ("NCCL_CUMEM_ENABLE", "NCCL_CUMEM_HOST_ENABLE"):
-        assert f"unset {name}" in nccl_abort({name: "0"}, True).advice
-    assert "--cap-add SYS_NICE" in nccl_abort({}, False).advice
-    assert nccl_abort({}, None).text.startswith("could not check")
+        assert f"unset {name}" in nccl_abort({name: "0"}, True, 12060).advice
+    assert "--cap-add SYS_NICE" in nccl_abort({}, False, 12060).advice
+    assert nccl_abort({}, None, 12060).text.startswith("could not check")
+    assert nccl_abort({}, True, 12040).text.startswith("the GPU driver is older than CUDA 12.6")
+    assert nccl_abort({}, True, None).text.startswith("could not check")
 
 
 LIKE_DOCKER = """

@@ -203,6 +203,7 @@ void emulated_release(std::promise<void>* end) { end->set_value(), delete end; }
 int cudaGetDeviceCount(int* num) { REFUSE_AFTER_FORK; return answer(num, num_devices()); }
 int cudaGetDevice(int* device) { REFUSE_AFTER_FORK; return answer(device, current_device); }
 int cudaDriverGetVersion(int* version) { return answer(version, 13020); }
+int cuDriverGetVersion(int* version) { return cudaDriverGetVersion(version); }
 int cudaDeviceGetAttribute(int* value, int, int) { return answer(value, 0); }
 int cudaDeviceCanAccessPeer(int* can, int, int) { return answer(can, 0); }
 int cudaDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0:%d:0.0", device) < 0; }
