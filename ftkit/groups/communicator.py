@@ -61,6 +61,7 @@ class Communicator:
     ) -> None:
         """Wrap `backend`. An abort may wait for the script's own kernels for `timeout_s`."""
         self.backend = backend
+        self.device = device
         self._hangs_s = max(_HANGS_S, timeout_s)
         self._exclusion = exclusion
         self.running: set[object] = set()

@@ -101,8 +101,9 @@ class Headroom:
 
     def _note_peak(self) -> None:
         if self._device.type == "cuda":  # `max_memory_allocated` would flatten all statistics in each step.
-            allocated = torch.cuda.memory_stats_as_nested_dict(self._device)["allocated_bytes"]
-            self._peak_bytes = max(self._peak_bytes, allocated["all"]["peak"])
+            with suppress(RuntimeError):  # A pluggable allocator keeps no statistics.
+                allocated = torch.cuda.memory_stats_as_nested_dict(self._device)["allocated_bytes"]
+                self._peak_bytes = max(self._peak_bytes, allocated["all"]["peak"])
 
     def fits_another(self) -> bool:
         """Return whether one more communicator would still leave the script the memory for its peak."""

@@ -37,7 +37,7 @@ from ftkit.groups.session import Session
 from ftkit.groups.store import join_address, split_address
 from ftkit.groups.threads import TorchThread, process_ends
 from ftkit.groups.torch_inside import HashStore, TCPStore
-from ftkit.groups.work import FailedWork, StreamWork
+from ftkit.groups.work import Completions, FailedWork, StreamWork
 from transport.torch_inside import as_batch
 
 logger = logging.getLogger(__name__)
@@ -73,6 +73,7 @@ class _NcclSession(Session):
         self._store = store
         self._timeout_s = timeout_s
         self._communicator = communicator
+        self._completions = Completions(communicator.device)
         self.kinds: set[Hashable] = set()
         """The kinds of operations that have been launched, for which NCCL allocates nothing more."""
         TorchThread(self._watch, "ftkit-nccl-clock").start()
@@ -85,7 +86,7 @@ class _NcclSession(Session):
         return self.problem() or super().failed(message)
 
     def wrap(self, inner: Work, *, tracked: bool) -> Work:
-        work = StreamWork(inner, self)
+        work = StreamWork(inner, self, self._completions)
         self.pending.append(work)
         return work
 

@@ -11,9 +11,10 @@ abort of the process group has completed. This module knows nothing about socket
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 from time import monotonic, sleep
 from typing import Any, Protocol
@@ -82,17 +83,16 @@ class _OwnedWork(Work):
     @cached_property
     def _future(self) -> torch.futures.Future[Any]:
         future: torch.futures.Future[Any] = torch.futures.Future()
-
-        def complete() -> None:
-            try:
-                outputs = self.result()
-            except GroupError as error:
-                future.set_exception(error)
-            else:
-                future.set_result(outputs)
-
-        TorchThread(complete, "ftkit-future").start()
+        TorchThread(partial(self._complete, future), "ftkit-future").start()
         return future
+
+    def _complete(self, future: torch.futures.Future[Any]) -> None:
+        try:
+            outputs = self.result()
+        except GroupError as error:
+            future.set_exception(error)
+        else:
+            future.set_result(outputs)
 
 
 class GroupWork(_OwnedWork):
@@ -229,6 +229,43 @@ class BatchWork(Work):
         return all(part.wait() for part in self._parts)
 
 
+class Completions:
+    """Completes the futures of one communicator on its GPU, one after another.
+
+    Their callbacks therefore run in the order in which the script has asked for the futures. The thread
+    exists only while a future is pending.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._gpus = [device] if device.type == "cuda" else []
+        self._queue: deque[Callable[[], None]] = deque()
+        self._lock = threading.Lock()
+        self._thread: TorchThread | None = None
+
+    def add(self, complete: Callable[[torch.futures.Future[Any]], None]) -> torch.futures.Future[Any]:
+        """Return a future that `complete` will finish. Its `wait` orders the caller's stream, as in torch."""
+        future: torch.futures.Future[Any] = torch.futures.Future(devices=[*self._gpus])
+        if threading.current_thread() is self._thread:  # The running callback may wait for this future.
+            complete(future)
+            return future
+        with self._lock:
+            self._queue.append(partial(complete, future))
+            if len(self._queue) == 1:
+                self._thread = TorchThread(self._run, "ftkit-future")
+                self._thread.start()
+        return future
+
+    def _run(self) -> None:
+        for gpu in self._gpus:
+            torch.cuda.set_device(gpu)
+        while True:
+            self._queue[0]()
+            with self._lock:
+                self._queue.popleft()
+                if not self._queue:
+                    return
+
+
 class StreamWork(_OwnedWork):
     """A collective on a device's stream, which may run long after its launch.
 
@@ -240,9 +277,14 @@ class StreamWork(_OwnedWork):
     in_stream_order = True
     """Whether `synchronize()` blocks only the CUDA stream."""
 
-    def __init__(self, inner: Work, owner: WorkOwner) -> None:
+    def __init__(self, inner: Work, owner: WorkOwner, completions: Completions) -> None:
         super().__init__(inner, owner)
+        self._completions = completions
         self._is_well = False
+
+    @cached_property
+    def _future(self) -> torch.futures.Future[Any]:
+        return self._completions.add(self._complete)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the collective has succeeded; raise GroupError or Aborted if it has failed.

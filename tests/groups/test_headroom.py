@@ -279,3 +279,15 @@ def test_membership_changes_on_a_full_cache_fail_no_step_and_leak_no_memory(
         assert (failed, len(used)) == (0, changes + 1)
         assert max(nccl for nccl, _ in used) <= 3 * BUFFERS // MIB
         assert max(tensors for _, tensors in used) <= 4 * 257  # The weights take 257 KiB.
+
+
+def without_statistics(group: ProcessGroupNCCL, meet: Any) -> None:
+    refusal = RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats")
+    with mock.patch.object(torch.cuda, "memory_stats_as_nested_dict", side_effect=refusal):
+        meet()
+        assert count(group) == 2
+
+
+def test_an_allocator_without_statistics_does_not_fail_the_launches(run: Any) -> None:
+    """This stands for a pluggable allocator, with which the NCCL class of newer torch fails by itself."""
+    assert all(run(without_statistics))

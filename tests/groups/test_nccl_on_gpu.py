@@ -262,3 +262,34 @@ def test_a_script_may_set_its_device_after_it_has_created_the_group(tmp_path: Pa
     """torchft's group allows that. All ranks would otherwise stay on GPU 0."""
     with closing(World(tmp_path, "", groups=2, ranks=1)) as world, closing(RendezvousStore()) as store:
         assert world.run(chooses_its_gpu_late, store.address) == [(0, 2), (1, 2)]
+
+
+def callbacks_follow(member: Member) -> None:
+    group, seen = member.group, []
+
+    def halve(future: torch.futures.Future[Any]) -> torch.Tensor:
+        seen.append((len(future.value()[0]), torch.cuda.current_device()))
+        return future.value()[0].div_(2)
+
+    def reduce_again(future: torch.futures.Future[Any]) -> torch.Tensor:
+        return group.allreduce(future.value()[0]).get_future().wait()[0]
+
+    with torch.cuda.stream(torch.cuda.Stream()):
+        sizes = [2**20, 4, 2**10]
+        works = [group.allreduce(torch.ones(size, device="cuda")) for size in sizes]
+        futures = [work.get_future().then(halve) for work in works]
+        assert [(future.wait() + 1).max().item() for future in futures] == [2.5] * 3
+    assert seen == [(size, group.device.index) for size in sizes]
+    assert group.allreduce(torch.ones(1, device="cuda")).get_future().then(reduce_again).wait().item() == 9
+    member.wait_for_all("reduced", 3)
+    if member.rank == 0:
+        future = group.allreduce(torch.ones(1, device="cuda")).get_future()
+        group.abort()
+        with pytest.raises(Aborted):
+            future.wait()
+    member.wait_for_all("aborted", 3)
+
+
+def test_the_callbacks_of_futures_run_in_order_on_the_groups_gpu_and_stream(run: Any) -> None:
+    """A new thread would use GPU 0, and the script's stream would not wait for the callback's kernels."""
+    assert all(run(callbacks_follow))

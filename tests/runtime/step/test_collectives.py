@@ -14,7 +14,7 @@ from torch.futures import Future
 
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.halves import HalvedWork
-from ftkit.groups.nccl import StreamWork
+from ftkit.groups.work import Completions, StreamWork
 from ftkit.runtime.step.collectives import Collective, Collectives
 from tests.conftest import wait_until
 
@@ -123,7 +123,7 @@ def begin_on_device() -> tuple[Collectives, list[OnDevice], Ended, list[Exceptio
 
     def launch(call: Collective) -> Work:
         works.append(OnDevice(call.tensor))
-        return StreamWork(works[-1], session)
+        return StreamWork(works[-1], session, Completions(torch.device("cpu")))
 
     def failed(error: Exception) -> None:
         errors.append(error)
@@ -205,7 +205,7 @@ class InTwoParts(HalvedWork):
 
     def _turn(self) -> Work:
         self._launched.append(OnDevice(self._tensor))
-        return StreamWork(self._launched[-1], Ended())
+        return StreamWork(self._launched[-1], Ended(), Completions(torch.device("cpu")))
 
     def _end(self) -> None:
         """Write nothing, because the test does not read the result."""
