@@ -20,7 +20,7 @@ from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of
-from ftkit.runtime.features.trained_weights import Edits
+from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 from ftkit.telemetry.audible import ResultLogger
@@ -103,7 +103,7 @@ class SharedState:
         runtime = adapter_interface(self._strategy.manager)
         with patched(self, _before_validation=before):
             # The hooks that are meant for swapping weights, such as `on_validation_start`, have yet to run.
-            self.pause_validation(lambda: runtime.begin_validation(Edits.LASTING_UNLESS_ALL))
+            self.pause_validation(lambda: runtime.begin_validation(WeightChanges.LASTING_UNLESS_ALL))
             found = run()
         runtime.end_validation()
         return found

@@ -29,7 +29,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
-from ftkit.runtime.features.trained_weights import Edits
+from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.registry import reshard
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.transformers import checkpoints
@@ -386,7 +386,7 @@ class TrainCall:
                 "owes_step_end": owes_step_end,
             }
             with patched(self._parts, unfinished={"evaluation": todo}):
-                self._runtime.begin_validation(Edits.LASTING)
+                self._runtime.begin_validation(WeightChanges.LASTING)
 
     def _epoch_callbacks(self) -> AbstractContextManager[None]:
         return nullcontext() if self._script.counts else patched(self._trainer.callback_handler, callbacks=[])
@@ -409,7 +409,7 @@ class TrainCall:
             }
             before = {**self._parts.counters(), "evaluation": todo}
             with patched(self._parts, unfinished=before):
-                self._runtime.begin_validation(Edits.UNKNOWN, declines=any_in_group)
+                self._runtime.begin_validation(WeightChanges.UNKNOWN, declines=any_in_group)
         with patched(self, _before_evaluation=before):
             found = self.in_group(method, *args, **kwargs)
         if not self._before_evaluation:

@@ -20,7 +20,7 @@ _SAMPLE = 8
 """How many parameters are watched in a job without checkpoints, where only a message depends on them."""
 
 
-class Edits(enum.Enum):
+class WeightChanges(enum.Enum):
     """What an adapter knows about the changes that the script has made to the weights since the last step."""
 
     UNKNOWN = "they may last only for a validation"
@@ -57,11 +57,11 @@ class TrainedWeights(Feature):
             self._stacks = Stacks(self.watched)
         self._kept = self._norms()
 
-    def accept(self, edits: Edits) -> None:
+    def accept(self, edits: WeightChanges) -> None:
         """Count the script's changes so far as part of the training, if `edits` says that they last."""
-        if edits is Edits.UNKNOWN:
+        if edits is WeightChanges.UNKNOWN:
             return
-        if edits is Edits.LASTING or self.num_changed() < sum(one.numel() for one in self._kept):
+        if edits is WeightChanges.LASTING or self.num_changed() < sum(one.numel() for one in self._kept):
             self._kept = self._norms()
 
     def num_changed(self) -> int:

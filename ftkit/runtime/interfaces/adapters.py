@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from ftkit.core.role import Role
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.features.trained_weights import Edits, TrainedWeights
+from ftkit.runtime.features.trained_weights import TrainedWeights, WeightChanges
 from ftkit.runtime.interfaces.base import StepInterface
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.objects import Stateful
@@ -77,7 +77,9 @@ class AdapterInterface(StepInterface):
         """Promise to report all validation batches, and to repeat the validation after a resume."""
         self.reports_validation = True
 
-    def begin_validation(self, edits: Edits, *, declines: Callable[[bool], bool] | None = None) -> None:
+    def begin_validation(
+        self, edits: WeightChanges, *, declines: Callable[[bool], bool] | None = None
+    ) -> None:
         """Remember the state from which a resume repeats the validation, until `end_validation`.
 
         Args:
