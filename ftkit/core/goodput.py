@@ -9,8 +9,8 @@ The module has no clock, I/O or threads.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Hashable, Sequence
 from statistics import median_low
 from typing import Literal, NamedTuple
 
@@ -25,9 +25,10 @@ CAUSES = {
     "checkpoints": "checkpoints",
     "repeated": "repeated steps",
     "pauses": "other pauses",
+    "idle_passes": "idle passes",
 }
 """The causes of lost time. Each key is an identifier for programs, and each value is a label for display."""
-_FAILURES, _JOINS, _QUORUM, _CHECKPOINTS, _REPEATED, _PAUSES, _PRODUCTIVE = range(len(CAUSES) + 1)
+_FAILURES, _JOINS, _QUORUM, _CHECKPOINTS, _REPEATED, _PAUSES, _IDLE, _PRODUCTIVE = range(len(CAUSES) + 1)
 
 PAUSE_S = 0.5
 PAUSE_FACTOR = 3.0
@@ -38,6 +39,8 @@ extra time then counts as lost.
 """
 NUM_FIELDS = len(CAUSES) + 2
 """The number of integers in which `TimeAccount.numbers` encodes the goodput totals for an all-reduce."""
+IDLE_SINCE = 1
+"""The first revision of the protocol that exchanges the idle passes. Earlier ones have one integer less."""
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
@@ -144,6 +147,42 @@ class Disruption(NamedTuple):
     """
 
 
+class Loads:
+    """How evenly the ranks share the passes of one step, if the job has a planned batch.
+
+    The ranks wait for each other whenever they average their gradients. Until then, each has the time for as
+    many passes as the busiest one runs. The passes that it lacks are idle.
+    """
+
+    def __init__(self) -> None:
+        self._unaveraged: Counter[Hashable] = Counter()
+        self._own = self._busiest = self._run = self._possible = 0
+
+    def add(self, takers: Sequence[Hashable], own: int) -> None:
+        """Count a draw. `takers` names the rank of each batch, and this rank has `own` of them."""
+        self._unaveraged.update(takers)
+        self._own += own
+
+    def average(self) -> None:
+        """Record that the ranks wait for each other."""
+        if self._unaveraged:
+            most = max(self._unaveraged.values())
+            self._busiest += most
+            self._run += self._unaveraged.total()
+            self._possible += most * len(self._unaveraged)
+            self._unaveraged.clear()
+
+    def idle_s(self, own_s: float, work_s: float) -> float:
+        """Return how long the average rank has idled in a step of `work_s`, if this one was busy for `own_s`.
+
+        A step's all-reduce takes its time however even the loads are, so it is not part of the result.
+        """
+        self.average()
+        if self._run == self._possible:
+            return 0.0
+        return (1 - self._run / self._possible) * min(work_s, own_s * self._busiest / self._own)
+
+
 class TimeAccount:
     """One replica's running totals of the job's productive time and lost time."""
 
@@ -183,6 +222,7 @@ class TimeAccount:
         checkpoint_s: float = 0.0,
         disruption: Disruption | None = None,
         size: int = 1,
+        idle_s: float = 0.0,
     ) -> float:
         """Add the time of a successful step to the totals.
 
@@ -191,7 +231,7 @@ class TimeAccount:
         recent steps counts as productive, and the rest counts as lost.
 
         With LocalSGD or DiLoCo, `step` counts synchronization rounds, and `size` is the number of inner steps
-        in the round.
+        in the round. `idle_s` is the part of `work_s` that the average rank has spent on idle passes.
 
         Return how many seconds of `work_s` were lost to `disruption`.
         """
@@ -204,7 +244,9 @@ class TimeAccount:
         if size and disruption is None:
             self._recent.append(work_s / size)
         if self.is_open:
-            seconds[_PRODUCTIVE if step > self._highest else _REPEATED] += work_s - excess_s
+            idle_s = min(idle_s, work_s - excess_s)
+            seconds[_IDLE] += idle_s
+            seconds[_PRODUCTIVE if step > self._highest else _REPEATED] += work_s - excess_s - idle_s
             seconds[_CHECKPOINTS] += checkpoint_s
             if disruption is None:
                 seconds[_PAUSES] += excess_s
@@ -223,18 +265,21 @@ class TimeAccount:
             self._highest = step
         return 0.0 if disruption is None else excess_s
 
-    def numbers(self, rank: int) -> list[int]:
+    def numbers(self, rank: int, revision: int = IDLE_SINCE) -> list[int]:
         """Encode this replica's totals of productive and lost time as integers for a MAX all-reduce.
 
         The all-reduce should select the totals of the replica with the most consecutive steps, because that
         replica knows best how the time was spent. The high bits of every integer therefore hold a priority
         that grows with the number of consecutive steps. The lowest `rank` wins a tie.
         """
+        values = [*(int(seconds * 1e3) for seconds in self._seconds), self._highest]
+        if revision < IDLE_SINCE:
+            del values[_IDLE]
         if not self.is_open:
-            return [0] * NUM_FIELDS
+            return [0] * len(values)
         streak = min(self._streak, _LONGEST_STREAK)
         priority = ((streak + 1 << _RANK_BITS) - 1 - rank) << _VALUE_BITS
-        return [priority | int(s * 1e3) & _VALUE for s in self._seconds] + [priority | self._highest & _VALUE]
+        return [priority | value & _VALUE for value in values]
 
     def adopt(self, own: Sequence[int], reduced: Sequence[int]) -> None:
         """Replace this replica's totals with `reduced`, the result of the all-reduce.
@@ -243,6 +288,8 @@ class TimeAccount:
         """
         if reduced[0] != own[0]:
             *millis, self._highest = [word & _VALUE for word in reduced]
+            if len(reduced) < NUM_FIELDS:
+                millis.insert(_IDLE, int(self._seconds[_IDLE] * 1e3))
             self._seconds = [value / 1e3 for value in millis]
             self.is_open = True
 
@@ -261,7 +308,7 @@ class TimeAccount:
 
 
 def describe(goodput: Goodput) -> str:
-    """Describe the goodput in one line, with the largest loss first."""
+    """Describe the goodput in one line, with the largest cause of time lost first."""
     total_s = goodput.productive_s + sum(goodput.lost_s.values()) + goodput.idle_s
     losses = sorted(((s, CAUSES[cause]) for cause, s in goodput.lost_s.items() if s >= 0.05), reverse=True)
     text = f"goodput {100 * goodput.ratio:.1f} % of {_duration(total_s)}"

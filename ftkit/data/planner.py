@@ -197,7 +197,7 @@ class Planner:
         key = self._seed.key(self.name, *place, "step") if planned.may_lack else own.key
         self._seed.begin_step(key, self._globals, is_common=planned.may_lack)
         share = len(set(takers)) / (len(takers) - len(idle))
-        self._passes.note_parts(len(batches) / len(takers))
+        self._passes.note_parts(takers, len(batches))
         self._traces.note_draw()
         return PlannedDraw([*members, own], key, share, self._generators, self._traces, self._is_new)
 

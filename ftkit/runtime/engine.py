@@ -289,7 +289,7 @@ class Engine:
             self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
         )
         self._compilations = Compilations(step.rank)
-        self.meter = Meter(step.quorums, step.fraction, step.leave, lambda: step.passes.has_fixed_batch)
+        self.meter = Meter(step.quorums, step.fraction, step.leave, step.passes)
         if self.settings.alone:
             features.add_idle(self._batch_check)
         else:

@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from ftkit.core.goodput import Disruption, TimeAccount, Totals, describe
+from ftkit.core.goodput import NUM_FIELDS, Disruption, Loads, TimeAccount, Totals, describe
 
 
 def running(steps=20, *, first=1, stored=None, run="", now=0.0):
@@ -25,8 +25,8 @@ def seconds(ledger):
     return {"productive": totals.productive_s, **totals.lost_s}
 
 
-def exchange(*ledgers):
-    ballots = [ledger.numbers(rank) for rank, ledger in enumerate(ledgers)]
+def exchange(*ledgers, revision=1):
+    ballots = [ledger.numbers(rank, revision) for rank, ledger in enumerate(ledgers)]
     reduced = [max(numbers) for numbers in zip(*ballots, strict=True)]
     for ledger, ballot in zip(ledgers, ballots, strict=True):
         ledger.adopt(ballot, reduced)
@@ -59,6 +59,51 @@ def test_every_second_is_counted_once(seed):
         ledger.add(step % 400, work_s, checkpoint_s, disruption)
         total_s += work_s + checkpoint_s + (sum(lost[:3]) if disruption else 0)
     assert sum(seconds(ledger).values()) == pytest.approx(total_s, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("draws", "averages_each", "own_s", "work_s", "idle_s"),
+    [
+        (["abab"], False, 2, 2, 0),
+        (["abca"], False, 2, 2, 2 / 3),
+        (["abcb"], False, 1, 2, 2 / 3),
+        (["abca"], False, 2, 10, 2 / 3),
+        (["abca", "abcb", "abcc"], False, 4, 4, 0),
+        (["abca", "abcb", "abcc"], True, 4, 6, 2),
+        ([], False, 1, 1, 0),
+    ],
+    ids=["even", "busiest", "waiting", "slow all-reduce", "no_sync", "without no_sync", "no planned batch"],
+)
+def test_a_rank_idles_for_the_passes_that_it_has_fewer_than_the_busiest(
+    draws, averages_each, own_s, work_s, idle_s
+):
+    """Each letter is a batch of that rank, and takes a second. Rank a keeps the account."""
+    loads = Loads()
+    for takers in draws:
+        loads.add(takers, takers.count("a"))
+        if averages_each:
+            loads.average()
+    assert loads.idle_s(own_s, work_s) == pytest.approx(idle_s)
+
+
+def test_idle_passes_are_not_productive():
+    ledger = running(3)
+    ledger.add(5, 2.0, idle_s=0.5)
+    assert seconds(ledger) == {"productive": 4.5, "idle_passes": 0.5}
+    assert (
+        describe(ledger.totals(1, "", 0.0).goodput()) == "goodput 90.0 % of 5.0 s; lost to idle passes 0.5 s"
+    )
+
+
+@pytest.mark.parametrize(("revision", "idle"), [(1, {"idle_passes": 0.5}), (0, {})])
+def test_a_joiner_gets_the_idle_passes_unless_the_quorum_has_an_earlier_release(revision, idle):
+    """Release 0.8.0 exchanges eight integers, of which the last two are the productive time and the step."""
+    survivor, joiner = running(3), TimeAccount()
+    survivor.add(5, 2.0, idle_s=0.5)
+    assert len(survivor.numbers(0, revision)) == (NUM_FIELDS if revision else 8)
+    exchange(joiner, survivor, revision=revision)
+    assert seconds(joiner) == {"productive": 4.5, **idle}
+    assert joiner.totals(1, "", 0.0).highest == 5
 
 
 def test_steps_that_become_longer_for_good_are_soon_productive_again():

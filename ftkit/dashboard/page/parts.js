@@ -3,7 +3,7 @@
 // Everything that comes from the job is set as text (textContent, createTextNode), never as markup.
 
 const USES = {productive: "committed steps", quorum: "waiting for a quorum", repeated: "repeated steps", pauses: "other pauses",
-  idle: "since the last step"};
+  idle_passes: "idle passes", idle: "since the last step"};
 const $ = (id) => document.getElementById(id);
 let behind = 0;
 

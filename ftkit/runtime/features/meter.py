@@ -17,13 +17,14 @@ from typing import Any
 
 import msgspec
 
-from ftkit.core.goodput import NUM_FIELDS, Disruption, TimeAccount, Totals
+from ftkit.core.goodput import IDLE_SINCE, NUM_FIELDS, Disruption, Loads, TimeAccount, Totals
 from ftkit.core.model import Quorum
 from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
 from ftkit.keeper import messages as msg
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.step.passes import Passes
 
 logger = logging.getLogger(__name__)
 
@@ -51,14 +52,14 @@ class Meter(Feature):
         quorums: Quorums,
         fraction: Callable[[], float],
         leave: Callable[[str], None],
-        has_fixed_batch: Callable[[], bool],
+        passes: Passes,
     ) -> None:
         """Create the meter.
 
         `fraction` returns this replica's weight in the step's averages. `leave` makes the replica leave the
-        job. `has_fixed_batch` returns whether the members take an absent replica's part of each step.
+        job. `passes` knows whether and how the members take an absent replica's part of each step.
         """
-        self._has_fixed_batch = has_fixed_batch
+        self._passes = passes
         self._num_trained = self._num_planned = 0
         """The sums of the present and of the planned replicas over the job's committed steps."""
         self._quorums = quorums
@@ -98,10 +99,10 @@ class Meter(Feature):
         They are outdated on a replica that has just copied its state from a peer, until the replicas next
         exchange their times.
         """
-        self._uncounted: list[tuple[list[float], Sequence[int]]] = []
+        self._uncounted: list[tuple[list[float], Sequence[int], Loads]] = []
         """The times of recent steps that have not been added to the job's time totals yet.
 
-        Each entry has two parts: this rank's times, and the times of the slowest rank in this replica group.
+        Each entry has this rank's times, those of the slowest rank in this replica group, and the loads.
         """
         self._step = 0
         """The number of the last step whose time is included in the job's time totals."""
@@ -172,7 +173,7 @@ class Meter(Feature):
         own = self._own.numbers(
             plan.replica_rank, len(quorum.members), fraction=fraction, veto=not drains or self._policy.objects
         )
-        return self._ledger.numbers(votes.rank) + own
+        return self._ledger.numbers(votes.rank, quorums.revision) + own
 
     def _group_times(self) -> list[int]:
         """Return one number for this rank's time of loading data and computing in the current step.
@@ -196,15 +197,16 @@ class Meter(Feature):
         inner = self._inner
         timer = self._timer
         quorum = self._quorums.quorum
+        loads = self._passes.planned.loads
         previous = self._change
         self._change = None
         if inner is None and rank.plan is not None:  # In local training, each replica has its own pace.
             planned = max(self._settings.planned_replicas, rank.plan.num_replicas)
             self._num_planned += planned
-            self._num_trained += planned if self._has_fixed_batch() else rank.plan.num_replicas
+            self._num_trained += planned if self._passes.has_fixed_batch else rank.plan.num_replicas
         if inner is None and quorum is self._quorum and not sent:
             # Counting several ordinary steps at once is cheaper, because the code is then in the CPU's cache.
-            self._uncounted.append((timer.take(), of_group))
+            self._uncounted.append((timer.take(), of_group, loads))
             self._committed_at = timer.since
             if timer.since >= self._report_at:
                 self._report()
@@ -218,22 +220,27 @@ class Meter(Feature):
         self._step = rank.version.step
         self._committed_at = time.monotonic()
         if inner is None:
-            self._count(timer.take(), of_group, self._change)
+            self._count(timer.take(), of_group, loads, self._change)
         else:  # The wait for a round ends after that round's vote, so it is counted with the next round.
             steps = [inner.popleft() for _ in range(len(inner))]
             spent = [sum(step[use] for step in steps) for use in Use]
-            self._count(spent, of_group, self._change or previous, len(steps))
+            self._count(spent, of_group, loads, self._change or previous, len(steps))
         if self._committed_at >= self._report_at:
             self._report()
 
     def _catch_up(self) -> None:
         uncounted = self._uncounted
         self._uncounted = []
-        for spent, of_group in uncounted:
-            self._count(spent, of_group, None)
+        for spent, of_group, loads in uncounted:
+            self._count(spent, of_group, loads, None)
 
     def _count(
-        self, spent: list[float], of_group: Sequence[int], change: Disruption | None, size: int = 1
+        self,
+        spent: list[float],
+        of_group: Sequence[int],
+        loads: Loads,
+        change: Disruption | None,
+        size: int = 1,
     ) -> None:
         """Add the times of one more step to all totals, and advance `_step`.
 
@@ -257,7 +264,8 @@ class Meter(Feature):
             self._report_at = 0.0
         elif self._inner is None:
             self._own.add(data_s + compute_s, data_s, data_s + compute_s + wait_s)
-        if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size):
+        idle_s = loads.idle_s(data_s + compute_s, work_s) if self._quorums.revision >= IDLE_SINCE else 0.0
+        if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size, idle_s):
             lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
         if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
             self._ledger.open(stored.totals, stored.run, time.time())
@@ -309,11 +317,12 @@ class Meter(Feature):
         self._policy.restart()
 
     def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
-        self._ledger.adopt(sent, reduced[:NUM_FIELDS])
+        num_fields = NUM_FIELDS - (self._quorums.revision < IDLE_SINCE)
+        self._ledger.adopt(sent, reduced[:num_fields])
         if self._ledger.is_open and not self._is_agreed:
             self._is_agreed = True
             self._report_at = 0.0
-        window = read_window(reduced[NUM_FIELDS:], quorum.members)
+        window = read_window(reduced[num_fields:], quorum.members)
         if window is None:
             return
         if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.

@@ -6,7 +6,7 @@ only if its backward pass has completed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -294,9 +294,10 @@ class Passes:
         finally:
             self.planned.in_part = self.planned.in_trial = self.more_follow = self.is_muted = False
 
-    def note_parts(self, fraction: float) -> None:
-        """Record which fraction of a draw's parts this rank runs."""
-        self.planned.fraction = fraction
+    def note_parts(self, takers: Sequence[Hashable], own: int) -> None:
+        """Record the rank that takes each part of a draw, and how many of the parts this rank runs."""
+        self.planned.fraction = own / len(takers)
+        self.planned.loads.add(takers, own)
 
     def turn_to_next_batch(self) -> None:
         """Record that a loop which has drawn the step's batches ahead now trains on the next of them."""
@@ -346,6 +347,7 @@ class Passes:
     def note_bucket(self) -> None:
         """Record that a bucket of gradients is sent."""
         self.num_buckets += 1
+        self.planned.loads.average()
 
     def note_gathered(self, num_rows: int, own_start: int) -> None:
         """Record the size of an `all_gather` result and the offset of this replica's rows in it."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ftkit.config import Settings
+from ftkit.core.goodput import Loads
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.seeds import JobSeed
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
@@ -47,6 +48,8 @@ class PlannedBatch:
         self._skips_trial = False
         self.fraction: float | None = None
         """This rank's fraction of the latest draw's parts, or None if it has drawn none yet."""
+        self.loads = Loads()
+        """How the ranks share the parts of the running step."""
         self.has_stray_pass = False
         """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
         self.seed = JobSeed(0 if settings is None else settings.group_rank)
@@ -58,6 +61,7 @@ class PlannedBatch:
 
     def begin_step(self, revision: int) -> None:
         """Reset the record for a new step, whose members all have this revision of the protocol."""
+        self.loads = Loads()
         self.shares_logs = self.may_lack and revision > 0
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
 
