@@ -11,7 +11,7 @@ import functools
 import hashlib
 import random
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 import torch
 
 from ftkit.compat.manager import DeprecatedManagerNames
-from ftkit.config import Settings
 from ftkit.core.goodput import Goodput
 from ftkit.core.model import Version
 from ftkit.core.script_states import State
@@ -44,9 +43,11 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
 from ftkit.runtime.interfaces.wrappers import WrapperInterface
+from ftkit.runtime.plan import settings_with_plan
 from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.process_changes import undo_later
 from ftkit.runtime.reporting import choose_log_format
+from ftkit.runtime.state.declaration import declare
 from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save, StateRegistry
 from ftkit.runtime.step.channel import BARRIER
@@ -82,6 +83,11 @@ class Manager(DeprecatedManagerNames):
         state: the objects that a joining replica receives from its peers, by name. Any object with
             `state_dict` and `load_state_dict` is accepted, and so is a plain dict, which is updated in
             place. This argument replaces the two callbacks. See `register_state`.
+        config: what makes this experiment, as a mapping, a dataclass, an `argparse.Namespace` or Hydra's
+            configuration. ftkit compares it and the optimizers' options with those of the job and its
+            checkpoint, and refuses to resume after a change. Without it, ftkit guesses from the command.
+            See docs/sweeps.md.
+        config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
         min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
@@ -90,7 +96,7 @@ class Manager(DeprecatedManagerNames):
         settings: any field of `ftkit.config.Settings`, such as `etcd`, `job` or `replica_id`.
 
     Raises:
-        ConfigError: the settings are invalid or contradict each other.
+        ConfigError: the settings are invalid or contradict each other, or `config` cannot be compared.
     """
 
     def __init__(
@@ -101,6 +107,8 @@ class Manager(DeprecatedManagerNames):
         min_replicas: int | None = None,
         *,
         state: Mapping[str, StateObject] | None = None,
+        config: object = None,
+        config_exclude_keys: Iterable[str] = (),
         min_replica_size: int | None = None,
         transport: Transport | str | None = None,
         user_data: Mapping[str, str] | None = None,
@@ -116,7 +124,10 @@ class Manager(DeprecatedManagerNames):
         check_private_names("torch")
         least = min_replicas if min_replicas is not None else min_replica_size
         chosen = transport if isinstance(transport, str) else None
-        self.settings = Settings.resolve(None, min_replicas=least, transport=chosen, **settings)
+        declaration = declare(config, config_exclude_keys)
+        self.settings = settings_with_plan(
+            {"min_replicas": least, "transport": chosen, **settings}, declaration
+        )
         if (load_state_dict is None) != (state_dict is None):
             raise FtkitError(
                 "only one of `state_dict` and `load_state_dict` was passed; pass both or neither"
@@ -137,7 +148,7 @@ class Manager(DeprecatedManagerNames):
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
         self._user_data = dict(user_data or {})
-        self._engine = Engine(self.settings, pg, own, self._user_data)
+        self._engine = Engine(self.settings, pg, own, self._user_data, declaration)
         self._driver = self._engine.driver
         self._loops = _follow_loops(self._engine)
         self._standing = self._engine.standing
@@ -540,8 +551,8 @@ class Manager(DeprecatedManagerNames):
     def planned_replicas(self) -> int:
         """Return the number of replica groups to assume when computing epoch lengths and schedules.
 
-        The number is derived from the setting `expected_replicas`. It is the same on all members, does not
-        change when replicas join or leave, and is available before the first step.
+        The number follows from `planned_world_size`, or else from `expected_replicas`. It is the same on all
+        members, does not change when replicas join or leave, and is available before the first step.
         """
         return self._engine.bootstrap.planned_replicas()
 
@@ -743,13 +754,13 @@ class Manager(DeprecatedManagerNames):
     def state_dict(self) -> dict[str, int]:
         """Return the quorum id and the numbers of committed steps and batches, for a checkpoint.
 
-        With `planned_batch`, the result also holds the job's seed.
+        With `planned_batch`, the result also holds the job's seed and its plan.
         """
         self._driver.finish_update()
         step = self._engine.step
         epoch = self.version.epoch
         counters = {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
-        return counters | step.passes.planned.seed.state_dict()
+        return {**counters, **step.passes.planned.seed.state_dict(), **self._engine.plan.save_entries()}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Resume from the counters in a checkpoint; call this before the first step."""
@@ -760,6 +771,7 @@ class Manager(DeprecatedManagerNames):
         version = Version(int(state.get("epoch", 0)), int(state["step"]))
         self._engine.step.resume(version, int(state.get("batches_committed", 0)))
         self._engine.step.passes.planned.seed.load_state_dict(state)
+        self._engine.plan.load_entries(state)
 
     # -- hooks -------------------------------------------------------------------------------------
 

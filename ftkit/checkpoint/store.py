@@ -155,6 +155,10 @@ class CheckpointStore:
         """Return all checkpoints, newest first, including damaged ones. `brief` ones cannot be loaded."""
         return Catalog(self._storage, self._only, brief=brief).checkpoints
 
+    def latest_intact(self) -> CheckpointManifest | None:
+        """Return the manifest of the newest undamaged checkpoint, without reading the older ones."""
+        return Catalog(self._storage, self._only).latest_intact()
+
     def lost(self) -> list[Checkpoint]:
         """Return the checkpoints that were once complete but have lost their manifest."""
         return Catalog(self._storage, self._only).lost()

@@ -81,7 +81,15 @@ examples:
 exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid command or too few steps,
 3 if the check is inconclusive, because important values could not be compared.
 """
-_SETTINGS = ("planned_batch", "planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
+_SETTINGS = (
+    "planned_world_size",
+    "planned_batch",
+    "planned_epochs",
+    "timeout",
+    "rehearse",
+    "replicated_ranks",
+    "init_sync",
+)
 _OUTCOMES = {Gravity.FAILED: ("FAILED", 1), Gravity.INCONCLUSIVE: ("inconclusive", 3)}
 _PROGRESS_S = 15
 """The time between two lines of progress in an output that is no terminal."""

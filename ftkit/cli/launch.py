@@ -38,7 +38,7 @@ from ftkit.launcher.embedded import embedded_etcd, with_etcd
 from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.output import Console
 from ftkit.launcher.restarts import EARLY_RESTARTS
-from ftkit.launcher.spec import LaunchSpec, command_line
+from ftkit.launcher.spec import LaunchSpec, command_line, describe_world_size
 from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
@@ -204,6 +204,8 @@ def run(args: argparse.Namespace) -> int:
         say(f"job {settings.job} on {url}; check its status with: {status_command(settings, url)}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
+        if note := describe_world_size(spec.num_ranks, settings, spec.num_groups):
+            say(note)
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
         return Launcher(context, spec, environ | own, console).run()
 

@@ -73,7 +73,7 @@ from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.places import Places
 from ftkit.launcher.refusal import Names
-from ftkit.launcher.spec import LaunchSpec, group_environment
+from ftkit.launcher.spec import LaunchSpec, describe_world_size, group_environment
 from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
@@ -246,6 +246,8 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
             shared[DERIVED_NAME] = STANDALONE if args.standalone else "1"
         if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
+        if note := describe_world_size(spec.num_ranks, settings, spec.num_groups):
+            say(note)
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
         if is_lone and settings.progress_timeout is None:
             say("a job with one replica group has no peer that notices a hang; set --progress-timeout")

@@ -58,6 +58,7 @@ class SettingArguments(TypedDict, total=False):
     stream_moments: bool | None
     planned_epochs: bool | None
     planned_batch: bool | None
+    planned_world_size: int | None
     replicated_ranks: bool | None
     catch_up: bool | None
     digest_every: int | None

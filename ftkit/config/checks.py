@@ -45,16 +45,34 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
         for low, high, strict, why in _ORDERED
         if (found[low] >= found[high] if strict else found[low] > found[high])
     ]
-    if 0 < found["max_replicas"] < found["min_replicas"]:
+    size = found["planned_world_size"]
+    ranks = found["group_world_size"]
+    if size is not None and size % ranks:
+        problems.append(
+            f"{show('planned_world_size')} is no multiple of a replica's {ranks} ranks, which must all run "
+            "equally many batches; change the plan or the number of ranks"
+        )
+    elif size is not None and size < ranks * max(found["min_replicas"], found["max_replicas"]):
+        name = "min_replicas" if found["min_replicas"] > found["max_replicas"] else "max_replicas"
+        problems.append(
+            f"{show('planned_world_size')} has batches for {size // ranks} replica(s), which is below "
+            f"{show(name)}; lower that setting, or plan more ranks"
+        )
+    elif 0 < found["max_replicas"] < found["min_replicas"]:
         problems.append(
             f"{show('max_replicas')} is below {show('min_replicas')}: no step could commit; "
             "raise max_replicas, or set it to 0 for no limit"
         )
     planned = max(found["expected_replicas"] or 0, found["min_replicas"])
-    if found["planned_batch"] and found["max_replicas"] > planned and not found["alone"]:
+    if size is not None and not found["planned_batch"]:
+        problems.append(
+            f"{show('planned_world_size')} needs the planned batch, which {show('planned_batch')} turns off; "
+            "remove one of them"
+        )
+    if size is None and found["planned_batch"] and found["max_replicas"] > planned and not found["alone"]:
         problems.append(
             f"{show('planned_batch')} has batches for {planned} replica(s), but {show('max_replicas')} lets "
-            "more of them train; set expected_replicas to the number that should train, and omit max_replicas"
+            "more of them train; set planned_world_size to the number of ranks that may train"
         )
     if found["rehearse"] and found["copy_ahead"] is False:
         problems.append(

@@ -280,6 +280,12 @@ class Settings(DeprecatedSettingsNames):
         values.read_bool,
         False,
     )
+    planned_world_size: int | None = _setting(
+        "the number of ranks whose batches each step trains on, so that the job trains the same model on any "
+        "number of machines; this turns on `planned_batch`, and replicas beyond the plan wait as spares",
+        values.whole(1),
+        shown="with `planned_batch`, the checkpoint's plan, or else the ranks of `expected_replicas`",
+    )
     replicated_ranks: bool | None = _setting(
         "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
         values.read_bool,
@@ -385,7 +391,7 @@ class Settings(DeprecatedSettingsNames):
                 found[field.name] = field.default
         found["etcd_user"] = values.add_password(found["etcd_user"], environ.get("ETCDCTL_PASSWORD"))
         if not problems:  # values that could not be parsed cannot be compared
-            _derive(found)
+            _derive(found, origin)
             _choose_address(found, gloo_interfaces(environ))
             problems = clashes(found, origin, environ)
         if problems:
@@ -420,7 +426,7 @@ class Settings(DeprecatedSettingsNames):
         return Policy(
             min_replicas=self.min_replicas,
             max_replicas=self.max_replicas,
-            expected_replicas=self.planned_replicas,
+            expected_replicas=self.awaited_replicas,
             start_timeout=min(self.join_timeout, self.quorum_timeout / 2),  # the wait must not end training
             join_timeout=self.join_timeout,
             gather_window=self.gather_window,
@@ -434,9 +440,23 @@ class Settings(DeprecatedSettingsNames):
     def planned_replicas(self) -> int:
         """The number of replicas that the job is planned for, based only on the settings of this process.
 
+        It follows from `planned_world_size` if that is set, and is otherwise `awaited_replicas`. For the
+        job-wide value, use `Manager.planned_replicas`.
+        """
+        size = self.planned_world_size
+        return self.awaited_replicas if size is None else size // self.group_world_size
+
+    @property
+    def plan(self) -> int:
+        """The number of planned ranks in a job with a planned batch, and otherwise 0."""
+        return self.planned_replicas * self.group_world_size * self.planned_batch
+
+    @property
+    def awaited_replicas(self) -> int:
+        """The number of replicas for which the job's start waits, and below which it counts as degraded.
+
         The value is `expected_replicas`, clamped between `min_replicas` and `max_replicas`. It is
-        `min_replicas` if `expected_replicas` is not set. For the job-wide value, use
-        `Manager.planned_replicas`.
+        `min_replicas` if `expected_replicas` is not set.
         """
         expected = max(self.expected_replicas or 0, self.min_replicas)
         return min(expected, self.max_replicas or expected)
@@ -594,7 +614,7 @@ def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, 
     return None, ""
 
 
-def _derive(found: dict[str, Any]) -> None:
+def _derive(found: dict[str, Any], origin: Mapping[str, str]) -> None:
     """Fill in the defaults that depend on other settings, by modifying `found`.
 
     For example, `heal_timeout` defaults to ten times `timeout`. Such a default never replaces a value that
@@ -608,6 +628,9 @@ def _derive(found: dict[str, Any]) -> None:
     if found["alone"]:
         found["min_replicas"] = 1
         found["expected_replicas"] = None
+    if (size := found["planned_world_size"]) is not None:
+        found["planned_batch"] |= not origin["planned_batch"]
+        found["max_replicas"] = found["max_replicas"] or max(size // found["group_world_size"], 1)
     if found["planned_batch"] and not found["max_replicas"]:
         found["max_replicas"] = max(found["expected_replicas"] or 0, found["min_replicas"])
     found["etcd"] = values.with_scheme(

@@ -379,6 +379,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     snapshots: bool = False
     """Whether the members have a `snapshot_dir`."""
     planned_batch: bool = False
+    plan: int = 0
+    """The number of planned ranks with `planned_batch`. ftkit 0.8.0 stores none."""
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""

@@ -52,7 +52,7 @@ class _Mark:
 
     def __init__(self, holders: Sequence[object], values: Iterable[_Value], *, on_host: bool) -> None:
         buffers = (buffers_of(holder) for holder in holders if isinstance(holder, nn.Module))
-        tables: list[Table] = [*map(vars, holders), *filter(None, buffers)]
+        tables: list[Table] = [*map(vars, holders), *buffers]
         self._tables = [(table, {**table}) for table in tables]
         self.contents = [
             (value, Savepoint(on_host=on_host).add(value.read(), value.load, is_shallow=value.load is None))

@@ -63,6 +63,7 @@ def own_config(
     checkpoints: bool = False,
     snapshots: bool = False,
     planned_batch: bool = False,
+    plan: int = 0,
     token: str | None,
     fingerprint: str,
     layout: tuple[str, ...],
@@ -84,6 +85,7 @@ def own_config(
         checkpoints=checkpoints,
         snapshots=snapshots,
         planned_batch=planned_batch,
+        plan=plan,
         token="" if token else secrets.token_hex(32),
         token_sha256=_digest(token) if token else "",
         fingerprint=fingerprint,
@@ -110,6 +112,8 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
         if getattr(ours, name) != getattr(theirs, name):
             where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
             return f"{setting} is set {where}"
+    if ours.plan and theirs.plan and ours.plan != theirs.plan:
+        return f"planned_world_size is {ours.plan} here and {theirs.plan} in the job"
     for name in _AGREED:
         mine = getattr(ours, name)
         jobs = getattr(theirs, name)

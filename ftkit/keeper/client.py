@@ -164,7 +164,7 @@ class KeeperClient:
 
         All replicas use this number to compute epoch lengths and schedules.
         """
-        question = msg.Size(self._settings.planned_replicas)
+        question = msg.Size(self._settings.awaited_replicas)
         return self._ask(address, question, msg.Size, "the planned number of replicas").replicas
 
     def ask_setup(self, address: KeeperAddress, question: msg.AskSetup) -> msg.SetupStatus:

@@ -344,6 +344,7 @@ class Keeper:
             checkpoints=settings.checkpoint_dir is not None,
             snapshots=settings.snapshot_dir is not None,
             planned_batch=settings.planned_batch,
+            plan=settings.plan,
             token=settings.token,
             fingerprint=first.fingerprint,
             layout=first.layout,

@@ -88,7 +88,8 @@ def check_processes(manager: Manager, num_devices: int, num_nodes: int) -> None:
     """
     asked = num_devices * num_nodes
     ranks = manager.settings.group_world_size
-    if asked in (1, ranks) or (ranks > 1 and num_nodes == 1) or asked == ranks * manager.planned_replicas():
+    is_started = manager.settings.planned_world_size and asked == ranks * manager.settings.awaited_replicas
+    if asked in (1, ranks, manager.planned_world_size) or (ranks > 1 and num_nodes == 1) or is_started:
         return
     advice = f"start the processes with `ftkit launch --groups {asked}`, or pass devices=1 and num_nodes=1"
     what = f"devices={num_devices} and num_nodes={num_nodes} ask for {asked} processes"

@@ -241,12 +241,19 @@ class Bootstrap:
     def planned_replicas(self) -> int:
         """Return the number of replicas that the job was planned for.
 
-        All replicas get the same number, so that they size epochs and schedules alike. Only the first call
-        asks etcd.
+        All replicas get the same number, so that they size epochs and schedules alike.
         """
+        return self._settings.planned_replicas if self._settings.planned_batch else self._job_size()
+
+    def _job_size(self) -> int:
+        """Return the number of replicas that start together. Only the first call asks etcd."""
         if not self._planned_replicas:
             self._planned_replicas = size = self.keeper.ask_size(self._address or self.keeper.address())
-            if self._settings.expected_replicas is not None and size != self._settings.planned_replicas:
+            if (
+                self._settings.expected_replicas is not None
+                and size != self._settings.planned_replicas
+                and not self._settings.planned_batch
+            ):
                 logger.warning(
                     "this replica expects %d replicas, but it sizes epochs and schedules for %d, like the "
                     "replicas that started before it; set expected_replicas to the same value on all hosts",
@@ -271,7 +278,7 @@ class Bootstrap:
             return self.setup
         self._num_barriers += is_barrier
         run = self.training.run()
-        question = AskSetup(self._settings.group_rank, self._num_barriers, self.planned_replicas(), run)
+        question = AskSetup(self._settings.group_rank, self._num_barriers, self._job_size(), run)
         if value is not None:
             question = msgspec.structs.replace(question, broadcast=next(self._broadcasts), value=value)
         began = time.monotonic()

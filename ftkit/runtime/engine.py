@@ -82,6 +82,7 @@ from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.joining.stream import MomentStream
 from ftkit.runtime.notice import Notice
+from ftkit.runtime.plan import StoredPlan
 from ftkit.runtime.process_changes import in_this_process, undo_later
 from ftkit.runtime.quorum.comparison import Comparer
 from ftkit.runtime.quorum.connections import Connections
@@ -284,7 +285,8 @@ class Engine:
         features = self.step.quorums.features
         step = self.step
         num_ranks = self.settings.group_world_size
-        features.add(self.copy_ahead, self.rehearsal)
+        self.plan = StoredPlan(step.quorums)
+        features.add(self.copy_ahead, self.rehearsal, self.plan)
         self._batch_check = BatchCheck(
             self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
         )

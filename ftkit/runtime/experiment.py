@@ -118,7 +118,7 @@ def _has_named_replica(settings: Settings) -> bool:
     if DERIVED_NAME in child_environment():  # The name and the number of replicas are the launcher's.
         return settings.replica_id != launch_pipe()[1]
     has_name = is_set("replica_id") or settings.replica_id != socket.gethostname()
-    return has_name or REPLICA_INDEX in child_environment() or settings.planned_replicas > 1
+    return has_name or REPLICA_INDEX in child_environment() or settings.awaited_replicas > 1
 
 
 def _named_arguments(words: Sequence[str]) -> dict[str, list[str]]:

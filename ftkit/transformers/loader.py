@@ -21,11 +21,13 @@ from ftkit.data.batches import Batches
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, passes_of
 from ftkit.transformers.generations import PromptBatches, generates
 from ftkit.transformers.parts import DrawnParts
 from ftkit.transformers.trainer_inside import batch_size_of
 
+_GATHER_FOR_LOSS = {"KTOTrainer", "BCOTrainer"}
+"""TRL's trainers that call `gather_for_metrics` for a value in their loss."""
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
 """Whether the installed Trainer still updates the weights when the loader runs out of batches early.
 
@@ -50,6 +52,9 @@ class EpochLoader(LoaderProxy):
             raise ConfigError(
                 f"planned_batch does not support {type(trainer).__name__}, which generates batches"
             )
+        if {kind.__name__ for kind in type(trainer).__mro__} & _GATHER_FOR_LOSS:
+            planned = passes_of(manager).planned
+            planned.refuse(f"{type(trainer).__name__}, whose loss uses the batches of other ranks,")
         if generates(trainer):
             self.batches = PromptBatches(manager, trainer, loader, processes)
         else:

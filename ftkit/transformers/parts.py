@@ -89,6 +89,9 @@ class DrawnParts:
         draw.members[-1].batch = inputs
         accelerator = self._trainer.accelerator
         present = place_of(self._manager)[1]
+        # Another loss than TRL's may depend on what `gather` returns, so that call is refused.
+        is_trl = type(self._trainer).compute_loss.__module__.startswith("trl.")
+        names = ("gather_for_metrics", "gather") if is_trl else ("gather_for_metrics",)
         self._gathered = []
         losses: list[Any] = []
         # The Trainer multiplies a loss per token by the number of processes.
@@ -97,8 +100,8 @@ class DrawnParts:
                 if part.counts and self.shares_logs:
                     self._num_tokens += inside.count_tokens(self._trainer, batch)
                 calls: list[Any] = []
-                gather = partial(self._gather, accelerator.gather_for_metrics, calls)
-                with patched(accelerator, gather_for_metrics=gather):
+                gathers = {name: partial(self._gather, getattr(accelerator, name), calls) for name in names}
+                with patched(accelerator, **gathers):
                     loss = method(model, batch, *args, **kwargs)
                 losses.append(loss if part.counts else torch.zeros_like(loss))
                 if part.counts:
@@ -121,6 +124,8 @@ class DrawnParts:
         self, gather: Callable[..., Any], calls: list[Any], data: Any, *args: Any, **kwargs: Any
     ) -> Any:
         """Gather a metric within `compute_loss`, as TRL's trainers do. The own part sends those of all."""
+        if not self._passes.planned.in_part:  # `gather_for_metrics` calls `gather`.
+            return gather(data, *args, **kwargs)
         earlier = [others[len(calls)] for others in self._gathered if len(calls) < len(others)]
         calls.append(data)
         if self._passes.more_follow:

@@ -15,7 +15,7 @@ from itertools import compress
 
 from ftkit.checkpoint.limits import LEAST_S, limited
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
-from ftkit.config import FIELDS, is_set
+from ftkit.config import FIELDS
 from ftkit.core.checkpoints import (
     SaveSchedule,
     has_missed_resume,
@@ -80,9 +80,9 @@ def create_checkpointer(
         raise ConfigError("snapshot_dir must be a directory on each host, such as /dev/shm/ftkit, not a URL")
     if settings.snapshot_dir is None and settings.snapshot_interval != defaults["snapshot_interval"]:
         raise ConfigError("snapshot_interval is set, but snapshot_dir is not, so no snapshot would be taken")
-    if training.folder and is_set("checkpoint_dir"):
-        url = f"{url.rstrip('/')}/{training.folder}"
-    return Checkpointer(CheckpointStore(url), quorums, registry, loop, training, ownership)
+    return Checkpointer(
+        CheckpointStore(training.directory(url)), quorums, registry, loop, training, ownership
+    )
 
 
 class Checkpointer(Feature):
@@ -116,7 +116,7 @@ class Checkpointer(Feature):
         self.schedule = SaveSchedule(
             settings.checkpoint_every, settings.checkpoint_interval, time.monotonic()
         )
-        self.contents = Contents(registry, settings.job, loop, ownership)
+        self.contents = Contents(registry, settings, loop, ownership)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         parts = (directory, quorums, self.contents, self._saver)
         self.snapshots = Snapshots(*parts, self.schedule, self._stalling) if settings.snapshot_dir else None

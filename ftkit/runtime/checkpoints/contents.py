@@ -32,6 +32,8 @@ from ftkit.runtime.state.structure.strides import hash_strides
 
 DIRECTORY = "directory"
 """The key under which a manifest's `info` names the directory that the checkpoint was written to."""
+PLAN = "planned_world_size"
+"""The key under which a manifest's `info` and the state hold the plan of a job with a planned batch."""
 PROVISIONAL = "provisional"
 """The key under which a manifest's `info` says that an older checkpoint may be the better one."""
 
@@ -100,10 +102,13 @@ class Collected(NamedTuple):
 class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
-    def __init__(self, registry: StateRegistry, job: str, loop: LoopWatch, ownership: Ownership) -> None:
+    def __init__(
+        self, registry: StateRegistry, settings: Settings, loop: LoopWatch, ownership: Ownership
+    ) -> None:
         self.ownership = ownership
         self._registry = registry
-        self._job = job
+        self._job = settings.job
+        self._plan = settings.plan
         self.local: LocalTraining | None = None
         self.own: OwnState | None = None
         self.loop = loop
@@ -225,6 +230,7 @@ class Contents:
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,
             PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
+            **({PLAN: self._plan} if self._plan else {}),
             **({ADAPTERS: self._adapters} if self._adapters else {}),
         }
 

@@ -13,6 +13,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from ftkit.config import Settings, own_run
+from ftkit.config.settings import is_set
 from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Kind, kind_of_exception
 from ftkit.core.experiment import short_hash
@@ -54,9 +55,9 @@ class Training:
         self.first_config = _first_configs.get(self._key, "") if self.index else digest
         """A hash of the declaration for the first of those trainings, or else for this one."""
         _first_configs[self._key] = self.first_config
-        is_only = settings.planned_replicas == 1
+        is_only = settings.awaited_replicas == 1
         self._trial_name, self.trial = ("", "") if digest else _optuna_trial(is_only_replica=is_only)
-        self._error, self._is_after_abandoned = _interrupted.pop(self._key, ("", False))
+        self._error, self._is_after_abandoned = _interrupted.get(self._key, ("", False))
 
     @property
     def place(self) -> tuple[int, str]:
@@ -69,6 +70,7 @@ class Training:
 
     def warn_of_error(self) -> None:
         """Say what follows from the exception that has ended the previous manager."""
+        _interrupted.pop(self._key, None)
         if self._error and not self.is_trial:
             logger.warning(_BEGINS if self._is_after_abandoned else _CONTINUES, self._error)
 
@@ -85,6 +87,11 @@ class Training:
         # A restarted study leaves out its finished trials, so they do not count for any other training.
         number = _counts[own] if self.is_trial else self.index - _counts[trials]
         return "/".join(filter(None, [self._trial_name, f"training-{number + 1}" if number else ""]))
+
+    def directory(self, checkpoint_dir: str) -> str:
+        """Return where this training keeps its checkpoints. Only a variable is shared by all trainings."""
+        is_shared = self.folder and is_set("checkpoint_dir")
+        return f"{checkpoint_dir.rstrip('/')}/{self.folder}" if is_shared else checkpoint_dir
 
     def run(self) -> Run:
         """Return the run of this training. The end of one trial says nothing about another training."""
