@@ -169,7 +169,7 @@ class Meter(Feature):
         assert quorum is not None, "a vote needs a quorum"
         assert plan is not None, "the rendezvous has made a plan"
         drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
-        fraction = max(self._fraction(), self._rank_fraction)
+        fraction = max(self._passes.planned.fraction or self._fraction(), self._rank_fraction)
         own = self._own.numbers(
             plan.replica_rank, len(quorum.members), fraction=fraction, veto=not drains or self._policy.objects
         )

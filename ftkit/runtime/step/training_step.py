@@ -357,8 +357,6 @@ class TrainingStep:
 
     def fraction(self) -> float:
         """Return this replica's weight in the current step's weighted averages."""
-        if (planned := self.passes.planned.fraction) is not None:
-            return planned
         return 1 / max(self.num_copies(), 1) if self._weight is None else self._weight
 
     def reduce(self, call: Collective) -> Collective:
