@@ -99,6 +99,7 @@ ENVIRONMENT = {
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
     "ftkit.lab.port.stand_in": "it hands a rank's variables to the fork server, and imports nothing of ftkit",
     "ftkit.lab.port.fork_server": "a forked process needs the variables that the launcher has set for it",
+    "ftkit.lab.port.loops": "it notices that a script reads WORLD_SIZE",
     "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
 }
 """Modules that touch the environment, with the reason."""

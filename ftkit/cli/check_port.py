@@ -6,11 +6,14 @@ with a replica that is lost early and stays away, and with one that is killed in
 The command compares the learning rates, the batches, the gradients, the number of steps and the registered
 state. It controls the random seeds, so that dropout and augmentations are equal in the runs. If a run
 differs, a second undisturbed run measures how much of that is noise. ftkit's warnings are printed before each
-run's result, and a fix only if the runs show the cause.
+run's result, and a fix only if the runs show the cause. The check makes all its runs and reports every
+finding, unless the undisturbed run crashes. What it could not record is listed as not compared.
 
 Without the lost replica, the survivors must reach its data, and must not repeat their own while over a
 quarter of a rank's is untrained. A script that has no loader and seeds each step does not need that run.
-With planned_batch, one replica instead trains in place of all, and must reach the same weights.
+With planned_batch, one replica instead trains in place of all, and must reach the same weights. The
+check names the running values that differ between the replicas, because an absence changes them. It replaces
+a planned_world_size with the number of its own processes.
 
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
 files that the script writes are put back after each run, but its loggers still reach their servers. Give it
@@ -55,7 +58,7 @@ from pathlib import Path
 
 from ftkit.cli.launch import add_program, program
 from ftkit.config import add_arguments as add_settings
-from ftkit.config import argument, child_environment
+from ftkit.config import argument, child_environment, is_set
 from ftkit.config.settings import given
 from ftkit.config.values import seconds, whole
 from ftkit.errors import ConfigError
@@ -130,6 +133,9 @@ def run(args: argparse.Namespace) -> int:
         flush=True,
     )
     findings: list[Finding] = []
+    # A default must not be passed on, because planned_batch=0 would contradict a script's planned_world_size.
+    chosen = [name for name in _SETTINGS if getattr(args, name) is not None or is_set(name)]
+    num_runs = 0
     warned: set[str] = set()
     folder = Path(tempfile.mkdtemp(prefix="ftkit-check-port-"))
     with contextlib.ExitStack() as stack:
@@ -145,7 +151,7 @@ def run(args: argparse.Namespace) -> int:
             nproc=args.nproc_per_group,
             devices=args.devices_per_group,
             patience_s=args.patience,
-            settings={name: given(name, vars(args)) for name in _SETTINGS}
+            settings={name: given(name, vars(args)) for name in chosen}
             # A larger job may choose to rehearse, so the check does unless the user forbids it.
             | {"rehearse": given("rehearse", vars(args)) or True},
             on_progress=_Progress().show,
@@ -156,12 +162,10 @@ def run(args: argparse.Namespace) -> int:
             warned.update(result.warnings)
             _report(check, result, found, warnings, as_json=args.json)
             findings += found
-            # If a fix or a refusal has named the cause, no further run is needed.
-            if any(finding.fix for finding in found) or "ftkit's ConfigError" in result.error:
-                break
+            num_runs += 1
     word, code = _outcome(findings)
     if not args.json:
-        _summarize(findings, word)
+        _summarize(findings, word, num_runs)
     if not code:
         shutil.rmtree(folder, ignore_errors=True)
     return code
@@ -211,8 +215,10 @@ def _report(
         f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
     )
     if code:
-        text = "; ".join(_texts(findings, *_OUTCOMES))
-        text += f"\n    usual fix: {findings[0].fix}" * bool(findings[0].fix)
+        grave = [one for one in findings if one.verdict in _OUTCOMES]
+        text = "\n    also: ".join(
+            plain(one.text) + f"\n    usual fix: {one.fix}" * bool(one.fix) for one in grave
+        )
         text += f"\n    log: {check.folder_of(run.plan) / LOG}"
     result = {
         "run": name,
@@ -229,10 +235,10 @@ def _report(
     print(json.dumps(result) if as_json else "\n".join(lines), flush=True)
 
 
-def _summarize(findings: list[Finding], word: str) -> None:
+def _summarize(findings: list[Finding], word: str, num_runs: int) -> None:
     """Print what the verdict rests on."""
     skipped = _texts(findings, Gravity.INCONCLUSIVE, Gravity.NOT_COMPARED)
-    skipped += ["whatever follows the failure"] * (word == "FAILED")
+    skipped += ["the other runs, because the script cannot run"] * (num_runs == 1)
     for title, texts in (("compared", _texts(findings, Gravity.COMPARED)), ("not compared", skipped)):
         print(f"{title}:", *texts or ["nothing"], sep="\n    " if texts else " ")
     print(f"verdict: {word}", flush=True)

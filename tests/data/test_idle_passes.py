@@ -29,7 +29,11 @@ def test_two_ranks_idle_for_one_of_four_passes_unless_accumulation_spreads_three
 
     def run(manager, _):
         net = torch.nn.Linear(1, 1)
-        parts = net, torch.optim.SGD(net.parameters(), 0.01), DataLoader(torch.linspace(0, 1, 3 * 24)[:, None])
+        parts = (
+            net,
+            torch.optim.SGD(net.parameters(), 0.01),
+            DataLoader(torch.linspace(0, 1, 3 * 24)[:, None]),
+        )
         model, optimizer, loader = ftkit.prepare(manager, *parts)
         for _ in manager.epochs(1):
             for number, item in ftkit.enumerate(loader, 1):

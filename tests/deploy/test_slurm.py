@@ -380,7 +380,9 @@ with open("places", "a") as file:
 def test_each_command_of_the_manual_starts_its_replicas_as_it_is_printed(slurm):
     """The script only reports its place, because the commands start up to 96 ranks."""
     sandbox, block = slurm.sandbox, r"(?m)(?:^    \S.*\n(?:     .*\n)*)+"
-    sweeps = MANUAL.with_name("sweeps.md").read_text().partition("\n## Sweeps on Slurm\n")[2].partition("\n## ")[0]
+    sweeps = (
+        MANUAL.with_name("sweeps.md").read_text().partition("\n## Sweeps on Slurm\n")[2].partition("\n## ")[0]
+    )
     recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
     (sandbox.folder / "replica.sbatch").write_text(recipe)
     (sandbox.folder / "train.py").write_text(PLACE)

@@ -53,7 +53,7 @@ def check(port: Port, folder: Path, *flags: str) -> Result:
             process.kill()
     runs = map(json.loads, (folder / "output.jsonl").read_text().splitlines())
     failures = [run["findings"][0] for run in runs if run["verdict"] == "FAILED"]
-    first = failures[-1] if failures else {}  # The check ends at the first failure that has a fix.
+    first = next((one for one in failures if one["fix"]), failures[-1] if failures else {})
     return Result(port.name, code, first.get("text", ""), first.get("fix", ""))
 
 

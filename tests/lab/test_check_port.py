@@ -110,7 +110,7 @@ def test_a_library_object_is_named_although_ftkit_was_not_given_it(check):
 
 RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
 EITHER = "(?:kill and rejoin|total loss)"
-"""The check stops at the first of these that shows the mistake."""
+"""At least one of these runs shows the mistake."""
 MISTAKES = {
     "unregistered-ema noisy": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
     "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
@@ -143,10 +143,12 @@ MISTAKES = {
 def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistake):
     run, difference, fix = MISTAKES[mistake]
     code, output = check(*(REFERENCE if run == "reference" else ()), "--", SCRIPT, *mistake.split())
-    found = re.search(rf"{run} +FAILED  {difference}.*\n +usual fix: .*{fix}.*\n +log: (.*)", output)
+    found = re.search(
+        rf"{run} +FAILED  {difference}.*\n +usual fix: .*{fix}.*\n(?:    .*\n)*? +log: (.*)", output
+    )
     assert found, output
     assert code == 1
-    assert output.count("usual fix") == 1
+    assert re.search("^early fault ", output, re.MULTILINE), "the check has not made its last run"
     assert Path(found[1]).is_file()
     assert "train on identical batches" in output or mistake != "steps same-seed"
 
@@ -171,6 +173,7 @@ def test_the_attribute_that_a_joiner_lacks_is_named_under_lightning(check, mista
 PLANNED = {
     "": r"one for all +ok.*the rates, gradients and final weights",
     "live-size": r"one for all +FAILED  step 0: the gradient differs.*fix: .*planned_world_size",
+    "running-mean": r"one for all +FAILED .* a running value of its own in mean\n.*PlannedSum",
     "no-parts": r"planned batch +FAILED .*ftkit\.parts.*fix: .*--groups 1",
     "clips-in-part": r"planned batch +FAILED .*only backward\(\) may change the gradients",
 }
@@ -183,7 +186,36 @@ def test_one_replica_stands_in_for_all_under_a_planned_batch(check, mistake):
     code, output = check("--", Path(SCRIPT).with_name("ported_planned.py"), mistake)
     assert code == bool(mistake), output
     assert re.search(PLANNED[mistake], output, re.DOTALL), output
-    assert output.count(" FAILED  ") == bool(mistake), output
+
+
+@extended
+@pytest.mark.parametrize(
+    ("variant", "code", "result"),
+    [
+        (
+            "large-plan",
+            0,
+            r"reference +ok.*planned_world_size=6, because the check has planned for its 2 ranks",
+        ),
+        (
+            "variable",
+            1,
+            r"8 samples instead of 4.*WORLD_SIZE in ported_planned.py, line \d+, .* 1 of the job's 2",
+        ),
+    ],
+)
+def test_a_planned_batch_is_compared_with_its_original(check, variant, code, result):
+    script = Path(SCRIPT).with_name("ported_planned.py")
+    found, output = check("--reference", f"{script} original {variant}", "--", script, variant)
+    assert found == code, output
+    assert re.search(result, output, re.DOTALL), output
+
+
+@extended
+def test_inputs_that_the_check_cannot_read_are_not_compared(check):
+    code, output = check("--groups", 1, "--", Path(SCRIPT).with_name("ported_planned.py"), "mapped")
+    assert code == 0, output
+    assert "the inputs of some layers, which the check could not read" in output
 
 
 LOOP_MISTAKES = {

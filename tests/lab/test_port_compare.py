@@ -4,6 +4,7 @@ import json
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from ftkit.config import Settings
 from ftkit.config.settings import FORCED
@@ -75,9 +76,13 @@ def alarms(base, run):
     return [finding.text for finding in judge(base, run) if finding.verdict is Gravity.FAILED]
 
 
+def only_failure(base, run, repeated=None):
+    (finding,) = (one for one in judge(base, run, repeated) if one.verdict is Gravity.FAILED)
+    return finding
+
+
 def fix(base, run):
-    (finding,) = judge(base, run)
-    return finding.fix
+    return only_failure(base, run).fix
 
 
 def lose(base, run, name="count", value=lambda s: s):
@@ -179,7 +184,7 @@ def test_the_cause_in_the_restarted_replica_is_reported_before_its_effect_on_the
 def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradient(name, is_named, kind):
     base = make(each=lambda s, p: {"state": {name: tensor(p)}}, trained=lambda s: {GRADIENTS: tensor()})
     run = make(kind, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)}, num_collectives=lambda s: 1)
-    (finding,) = judge(base, run)
+    finding = only_failure(base, run)
     assert (name in finding.text, "all_reduce" in finding.fix) == (is_named, is_named)
 
 
@@ -563,7 +568,7 @@ def test_a_survivor_that_ends_one_step_early_has_counted_the_failed_step(error):
     run = make(RunKind.KILL, length=19)
     run.add(Update(index=19, is_end=True))
     run.error = error
-    assert "counters" in fix(*lose(make(), run))
+    assert "counters" in judge(*lose(make(), run))[0].fix
 
 
 @pytest.mark.parametrize("has_other_loader", [False, True])
@@ -644,7 +649,7 @@ DIFFERENCES = {
 def test_a_difference_without_evidence_of_its_cause_gets_no_advice(what, kind, since):
     """The reference reduces a loss for its log, which is no reason to blame a collective."""
     run = make(kind, each=lambda s, p: DIFFERENCES[what](s >= since), num_collectives=lambda s: 1)
-    (finding,) = judge(make(each=lambda s, p: DIFFERENCES[what](False)), run)
+    finding = only_failure(make(each=lambda s, p: DIFFERENCES[what](False)), run)
     assert (finding.verdict, finding.fix) == (Gravity.FAILED, "")
 
 
@@ -652,7 +657,7 @@ def test_a_variable_that_varies_without_a_fault_is_no_evidence():
     base, run = (make(kind, rates=lambda s: {"lr": "1"}) for kind in (RunKind.UNDISTURBED, RunKind.KILL))
     run.updates[12, 1].rates["lr"] = "3"
     lose(*lose(base, run), "seconds", lambda s: 0.5)
-    (finding,) = judge(base, run, make(RunKind.REPEATED, variables=lambda s: {"seconds": "0.6"}))
+    finding = only_failure(base, run, make(RunKind.REPEATED, variables=lambda s: {"seconds": "0.6"}))
     assert finding.text.endswith("the fault has changed the script's count")
 
 
@@ -708,10 +713,98 @@ def test_a_factor_of_two_blames_the_world_size_only_if_the_script_lacks_the_plan
 @pytest.mark.parametrize(("has_lanes", "expected"), [(False, advice.SAME_DATA), (True, advice.OWN_PART)])
 def test_equal_samples_from_lanes_are_not_blamed_on_a_samplers_seed(has_lanes, expected):
     port = make(samples=lambda s: [s], num_draws=lambda s: 1, reads_lanes=lambda s: has_lanes)
-    assert fix(port, make(RunKind.REFERENCE)) == expected
+    assert fix(port, make(RunKind.REFERENCE, each=lambda s, p: {"samples": [2 * s + p]})) == expected
 
 
 def test_a_replica_in_evaluation_mode_is_not_said_to_have_another_batch():
     port = make(is_indexed=lambda s: True, each=lambda s, process: {"batch": []} if s > 4 and process else {})
     (text,) = alarms(port, make(RunKind.REFERENCE))
     assert "step 5: no layer in training mode" in text
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        (lambda s, p: [s], []),
+        (lambda s, p: [2 * s + p], [Gravity.FAILED]),
+        (lambda s, p: [], [Gravity.NOT_COMPARED]),
+    ],
+    ids=["shares them too", "divides them", "is not recorded"],
+)
+def test_shared_samples_fail_only_if_a_reference_without_a_loader_is_seen_to_divide_them(rows, expected):
+    port = make(samples=lambda s: [s], rows=lambda s: [s])
+    reference = make(RunKind.REFERENCE, each=lambda s, p: {"rows": rows(s, p)})
+    assert [one.verdict for one in judge(port, reference) if "equal samples" in one.text] == expected
+
+
+@pytest.mark.parametrize("writers", [{0}, {0, 1}])
+def test_a_file_that_all_replicas_replace_fails_unless_the_references_ranks_do_that_too(writers):
+    def saves(name, processes):
+        return lambda s, p: {"written": {name: False} if s in (5, 15) and p in processes else {}}
+
+    port = make(each=saves("ported/last.pt", {0, 1}))
+    assert alarms(port, port) == ["step 5: several replicas write ported/last.pt"]
+    port.plan = replace(port.plan, has_reference=True)
+    assert not alarms(port, port)
+    assert len(alarms(port, make(RunKind.REFERENCE, each=saves("original/last.pt", writers)))) == (
+        writers == {0}
+    )
+    assert alarms(port, make(RunKind.REFERENCE, world_size=lambda s: 1)) == [
+        "step 5: several replicas write ported/last.pt"
+    ]
+
+
+def test_independent_mistakes_of_one_run_are_all_reported():
+    port = make(
+        samples=lambda s: [s],
+        rates=lambda s: {"lr": "1"},
+        streams=lambda s: {"torch": 0},
+        drawn=lambda s: {"torch"},
+    )
+    reference = make(
+        RunKind.REFERENCE,
+        length=30,
+        rates=lambda s: {"lr": "1" if s < 5 else "3"},
+        each=lambda s, p: {"samples": [2 * s + p], "streams": {"torch": p}, "drawn": {"torch"}},
+    )
+    found = alarms(port, reference)
+    words = ["equal samples", "same random numbers", "step 5: lr is 1 instead of 3", "20 instead of 30"]
+    assert all(word in text for word, text in zip(words, found, strict=True))
+
+
+def test_a_lost_average_does_not_hide_a_later_mistake_after_a_fault():
+    base = make(own=lambda s: {UNREGISTERED: tensor()}, rates=lambda s: {"lr": "1"})
+    run = make(
+        RunKind.KILL, own=lambda s: {UNREGISTERED: tensor(s >= FAULT)}, rates=lambda s: {"lr": "12"[s > 14]}
+    )
+    first, second = alarms(base, run)
+    assert (UNREGISTERED in first, second) == (True, "step 15: lr is 2 instead of 1")
+
+
+@pytest.mark.parametrize("is_port_hidden", [False, True])
+@pytest.mark.parametrize(("error", "expected"), [(0, "OK"), (0.5, "INCONCLUSIVE")])
+def test_batches_that_one_script_hides_are_no_failure(is_port_hidden, error, expected):
+    hidden = {"batch": lambda s: []}
+    port = make(trained=lambda s: {GRADIENTS: tensor(error)}, **hidden if is_port_hidden else {})
+    reference = make(
+        RunKind.REFERENCE, trained=lambda s: {GRADIENTS: tensor()}, **{} if is_port_hidden else hidden
+    )
+    assert verdict(port, reference) == expected
+    assert [one.verdict for one in judge(port, reference) if "the batches, which" in one.text] == [
+        Gravity.NOT_COMPARED
+    ]
+
+
+@pytest.mark.parametrize(("error", "expected"), [(0, Gravity.NOT_COMPARED), (0.01, Gravity.FAILED)])
+def test_a_running_value_of_each_replica_is_named_under_a_planned_batch(error, expected):
+    def values(step, process):
+        running, common = str(1 + step * (1 + process)), str(step)
+        return {
+            "attributes": {"Net.mean": running, "Net.calls": common, "Net.rank": str(process)},
+            "variables": {"total": running, "x": tensor(step + process / 2), "epoch": common},
+        }
+
+    planned = make(RunKind.PLANNED, each=values, trained=lambda s: {GRADIENTS: tensor(), WEIGHTS: tensor()})
+    run = make(RunKind.STAND_IN, trained=lambda s: {GRADIENTS: tensor(error * s), WEIGHTS: tensor()})
+    first = judge(planned, run)[0]
+    assert (first.verdict, first.text.endswith(" Net.mean, total")) == (expected, True)

@@ -60,12 +60,17 @@ OWN_BATCH = (
     "count from outside the batch into its pass, base no decision on the training loss, and take the world "
     "size from {manager}.planned_world_size"
 )
+RUNNING = (
+    "a value that follows one replica's batches depends on the absences; update it outside of ftkit.parts, "
+    "from an ftkit.PlannedSum (docs/planned-batch.md)"
+)
 NEVER_LACKS = (
     "follow the error's advice; or, if min_replicas is the planned number, check with --groups 1, because "
     "the check otherwise removes replicas"
 )
 PLANNED = "set planned_epochs=True"
 WORLD_SIZE = "take the world size from {manager}.planned_world_size"
+VARIABLE = f"WORLD_SIZE counts only one replica's ranks, so {WORLD_SIZE}"
 LENGTH = "take len(loader) from the prepared loader"
 
 _PLAIN = {

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.absence import check_absence
-from ftkit.lab.port.comparisons.common import lacks_scheduler
+from ftkit.lab.port.comparisons.common import NUMBER, lacks_scheduler
 from ftkit.lab.port.comparisons.coverage import check_coverage
 from ftkit.lab.port.comparisons.evidence import lacked_attributes
 from ftkit.lab.port.comparisons.planned import check_stand_in
@@ -33,7 +33,7 @@ _MISFIT = re.compile(r"AssertionError|size of (the )?tensor|shape mismatch|inval
 _CRASHES = {
     r"variable (RANK|WORLD_SIZE)|group has not been init|KeyError: '\w*(RANK|WORLD_SIZE)": advice.UNPORTED,
     r"OutOfMemoryError": advice.MEMORY,
-    r"with planned_batch, a rank may have to|that may lack a replica": advice.NEVER_LACKS,
+    r"with planned_batch, (a rank may have to|an item of)|that may lack a replica": advice.NEVER_LACKS,
 }
 
 
@@ -66,7 +66,7 @@ def choose_early_fault(base: PortRun) -> Update:
 
 
 def judge(base: PortRun, run: PortRun, repeated: PortRun | None = None) -> list[Finding]:
-    """Return the first failure of a run, or else all its findings, the gravest first.
+    """Return the findings of a run, the gravest first. A failure that recurs is listed once.
 
     `repeated` is a second undisturbed run. Without it, the script counts as deterministic.
     """
@@ -81,27 +81,32 @@ def judge(base: PortRun, run: PortRun, repeated: PortRun | None = None) -> list[
         RunKind.PLANNED: iter(()),  # It is the base of the next kind.
         RunKind.STAND_IN: check_stand_in(base, run),
     }
-    found = []
     findings = [*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)]
-    for finding in _naming(findings, lacked_attributes(base, run, repeated), run.error):
-        if finding.verdict is Gravity.FAILED:
-            framework = next((update.framework for update in base.updates.values()), "")
-            return [finding._replace(fix=advice.worded(finding.fix, framework))]
-        found.append(finding)
-    return sorted(dict.fromkeys(found), key=lambda finding: finding.verdict)
+    findings = _naming(findings, lacked_attributes(base, run, repeated), run.error)
+    framework = next((update.framework for update in base.updates.values()), "")
+    if any(one.verdict is Gravity.FAILED for one in findings):
+        # A finding of equal values no longer holds, and a crash explains why a run has shown too little.
+        void = (Gravity.COMPARED, Gravity.INCONCLUSIVE) if run.error else (Gravity.COMPARED,)
+        findings = [one for one in findings if one.verdict not in void]
+    distinct: dict[str, Finding] = {}
+    for one in findings:
+        distinct.setdefault(NUMBER.sub("", one.text), one._replace(fix=advice.worded(one.fix, framework)))
+    return sorted(distinct.values(), key=lambda finding: finding.verdict)
 
 
 def _naming(findings: list[Finding], lacked: str, error: str) -> list[Finding]:
-    """Add what a restarted replica lacks to each failure, and as a finding of its own."""
+    """Add what a restarted replica lacks to the first failure, or else as a finding of its own."""
+    if not lacked:
+        return findings
     fix = advice.HIDDEN if not error or "StateDiffers" in error else ""
-    named = [
-        Finding(one.verdict, f"{one.text}; a restarted replica lacks {lacked}", one.fix or fix)
-        if one.verdict is Gravity.FAILED
-        else one
-        for one in findings
+    for at, one in enumerate(findings):
+        if one.verdict is Gravity.FAILED:
+            named = Finding(one.verdict, f"{one.text}; a restarted replica lacks {lacked}", one.fix or fix)
+            return [*findings[:at], named, *findings[at + 1 :]]
+    return [
+        *findings,
+        Finding(Gravity.NOT_COMPARED, f"later effects of what a restarted replica lacks: {lacked}"),
     ]
-    note = Finding(Gravity.NOT_COMPARED, f"later effects of what a restarted replica lacks: {lacked}")
-    return [*named, note] if lacked else findings
 
 
 def _crash(base: PortRun, run: PortRun) -> Iterator[Finding]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from ftkit.lab.port.noise import error
@@ -33,6 +34,14 @@ class Finding(NamedTuple):
 def failure(update: Update, text: str, fix: str = "") -> Finding:
     """Return a failure that has shown in an update."""
     return Finding(Gravity.FAILED, f"step {update.step}: {text}", fix)
+
+
+def until_failure(findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield the findings up to the first failure, for a check whose later ones would only repeat it."""
+    for finding in findings:
+        yield finding
+        if finding.verdict is Gravity.FAILED:
+            return
 
 
 def difference(name: str, usual: Value, value: Value) -> str:

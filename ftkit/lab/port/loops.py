@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,6 +17,9 @@ from ftkit.lab.port.torch_inside import surround
 from ftkit.lab.port.variables import callers, is_script
 from ftkit.loop.driver import Loops
 from ftkit.manager import Manager
+
+_READ_VARIABLES = ("os", "collections.abc")
+"""The modules through which a script reads a variable, as with `getenv` and `environ.get`."""
 
 
 def watch_loops(recorder: UpdateRecorder) -> None:
@@ -45,8 +50,6 @@ def watch_loops(recorder: UpdateRecorder) -> None:
 
     surround(Loops, "steps", steps)
     surround(PreparedLoader, "__iter__", batches)
-    for name in ("backward", "grad"):
-        recorder.count(torch.autograd, name, "num_backwards")
 
 
 def watch_calls(recorder: UpdateRecorder) -> None:
@@ -89,6 +92,15 @@ def watch_calls(recorder: UpdateRecorder) -> None:
             update.combines_in_replica |= is_script(callers()[0])
         return original(*args, **kwargs)
 
+    def variable(original: Callable[..., str], environ: object, name: str) -> str:
+        if name == "WORLD_SIZE":
+            reader = next(one for one in callers() if one.f_globals.get("__name__") not in _READ_VARIABLES)
+            if is_script(reader):
+                place = f"{Path(reader.f_code.co_filename).name}, line {reader.f_lineno}"
+                recorder.update.reads_world_size = recorder.update.reads_world_size or place
+        return original(environ, name)
+
+    surround(type(os.environ), "__getitem__", variable)
     for name in COLLECTIVES:
         surround(torch.distributed, name, combine)
     surround(torch.utils.data.DataLoader, "__len__", length)

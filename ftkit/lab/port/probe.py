@@ -130,7 +130,12 @@ class Probe(UpdateRecorder, Feature):
         if self.update.index:  # The check covers the first training of a script.
             (self._folder / AGAIN).touch()
             os._exit(0)
-        original(manager, *args, **kwargs | {"replica_id": None})
+        kwargs["replica_id"] = None
+        # The records compare processes, so each must stand for one planned rank, as in the reference.
+        if own := kwargs.get("planned_world_size") or child_environment().get("FTKIT_PLANNED_WORLD_SIZE"):
+            self.update.own_plan = int(own)
+            kwargs["planned_world_size"] = self.plan.groups * self.plan.ranks
+        original(manager, *args, **kwargs)
         self._manager = manager
         manager.on_event(self._note_event)
         self._framework = next((name for name in _ADAPTERS if is_called_from(f"ftkit/{name}")), "")
@@ -152,7 +157,8 @@ class Probe(UpdateRecorder, Feature):
         self.update.num_draws += 1
         batch = self.draw_prepared(original, loader)
         if self.plan.kind in (RunKind.UNDISTURBED, RunKind.AWAY):
-            self.update.dealt += samples_of(batch)
+            with self.reading("the samples of some batches"):
+                self.update.dealt += samples_of(batch)
         return batch
 
     def _warn(

@@ -11,6 +11,7 @@ import random
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -100,6 +101,9 @@ class UpdateRecorder:
         if self.plan.kind is RunKind.REFERENCE:
             for name in COLLECTIVES:
                 surround(dist, name, self._communicate)
+        if self.plan.kind in (RunKind.UNDISTURBED, RunKind.REFERENCE):
+            for name in ("backward", "grad"):
+                self.count(torch.autograd, name, "num_backwards")
         if self.plan.seeds:
             surround(torch.optim.Optimizer, "__init__", self._replay_seed)
             for module, name in ((torch, "manual_seed"), (random, "seed"), (np.random, "seed")):
@@ -198,7 +202,19 @@ class UpdateRecorder:
                 self._num_indexed += 1
                 self._wrappers.seed(batch)
 
+    @contextmanager
+    def reading(self, what: str) -> Iterator[None]:
+        """Read the script's values. Some cannot be read, as within `torch.vmap`, which is not its mistake."""
+        try:
+            yield
+        except (RuntimeError, TypeError, ValueError):
+            self.update.unrecorded.add(what)
+
     def _before_forward(self, module: torch.nn.Module, args: object) -> None:
+        with self.reading("the inputs of some layers"):
+            self._note_inputs(module, args)
+
+    def _note_inputs(self, module: torch.nn.Module, args: object) -> None:
         # Only layers count, because the wrappers around a model differ between a script and its port.
         if not (weights := [*module.parameters(recurse=False)]):
             return
@@ -216,13 +232,16 @@ class UpdateRecorder:
                 RunKind.ABSENCE,
                 RunKind.AWAY,
             ):
-                self._note_variables()
+                with self.reading("the script's variables"):
+                    self._note_variables()
             self.update.samples += samples_of(self._delivered)
             self._delivered = []
             for tensor in plain_tensors(one for one in tensors_in(args) if not one.requires_grad):
                 self.update.batch.append(_hash(tensor))
                 if len(self.update.batch) == 2 and self._begins_with_positions:
                     self.update.batch.reverse()
+                if self.plan.has_reference and len(self.update.batch) == 1 + self._begins_with_positions:
+                    self.update.rows = samples_of(tensor)
                 if len(self.update.batch) == 1:
                     self._begins_with_positions = _are_positions(module, tensor)
                     self.update.seed = GENERATORS.seed_of_script()

@@ -128,6 +128,10 @@ class Update(msgspec.Struct, kw_only=True):
     """The hash of each sample that a loader has delivered for training."""
     dealt: list[int] = []
     """The same for the samples that the script has taken from ftkit's loaders."""
+    rows: list[int] = []
+    """The hash of each row of the first layer's input, which a script without a loader has too."""
+    unrecorded: set[str] = set()
+    """The kinds of values that the check has failed to read."""
     variables: Values = {}
     """The script's variables at its first forward pass."""
     attributes: Values = {}
@@ -156,6 +160,10 @@ class Update(msgspec.Struct, kw_only=True):
     """Whether it has asked how many replicas are alive."""
     has_planned_size: bool = False
     """Whether it has asked for the planned size of the job."""
+    reads_world_size: str = ""
+    """Where it has read the variable `WORLD_SIZE`."""
+    own_plan: int = 0
+    """The `planned_world_size` that it has asked for, and that the check has replaced."""
     combines_in_replica: bool = False
     """Whether it has used a collective of torch's default group between a forward and a backward pass."""
     has_own_buffers: bool = False

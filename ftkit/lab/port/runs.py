@@ -75,7 +75,7 @@ class PortCheck:
         """Yield each run with its findings. A run starts only when its result is requested.
 
         Raises:
-            ConfigError: the script is too short for a fault, or the reference needs more GPUs.
+            ConfigError: the script is too short for a fault.
         """
         plan = RunPlan(
             limit=limit, groups=self.groups, ranks=self.nproc or 1, shares_devices=not self.devices
@@ -90,7 +90,7 @@ class PortCheck:
         if base.error:
             return
         if self.reference:
-            yield from self._judged(base, self._run_reference(base))
+            yield from self._with_reference(base)
         if base.updates[0, 0].has_planned_batch and self.groups > 1:
             yield from self._with_stand_in(base.plan)
         step = choose_fault(base).step
@@ -150,15 +150,16 @@ class PortCheck:
             yield self._repeated[0], judge(base, self._repeated[0])
         yield run, judge(base, run, *self._repeated)
 
-    def _run_reference(self, base: PortRun) -> PortRun:
+    def _with_reference(self, base: PortRun) -> Iterator[Result]:
+        """Yield the result of the unported script."""
         updates = [*base.updates.values()]
         needed = self.groups * base.plan.ranks
         count = len(visible_gpus(child_environment()))
         if updates[0].is_on_gpu and 0 < count < needed:
-            raise ConfigError(
-                f"--reference needs {needed} GPUs, one for each of its processes, but only {count} can be "
-                "used; check on the CPU, or omit --reference"
-            )
+            error = f"it needs {needed} GPUs, one for each process, but has {count}; check on the CPU"
+            run = PortRun(plan=replace(base.plan, kind=RunKind.REFERENCE), error=error)
+            yield run, judge(base, run)
+            return
         seeds: dict[int, dict[int, int]] = {}
         reseeds = any(update.index and update.seed is not None for update in updates)
         for update in updates:
@@ -168,7 +169,8 @@ class PortCheck:
         seeds = {index: own for index, own in seeds.items() if len(set(own.values())) > 1}
         plan = replace(base.plan, kind=RunKind.REFERENCE, seeds=seeds)
         # Otherwise Accelerate runs each process alone on the CPU.
-        return self._run(plan, {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"})
+        variables = {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"}
+        yield from self._judged(base, self._run(plan, variables))
 
     def folder_of(self, plan: RunPlan) -> Path:
         """Return the folder of a run."""

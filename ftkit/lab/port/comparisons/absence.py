@@ -14,7 +14,7 @@ from ftkit.lab.port.comparisons.common import (
     files_of,
 )
 from ftkit.lab.port.comparisons.evidence import size_fix
-from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed, until_failure
 from ftkit.lab.port.records import (
     COMPLETE,
     LEFT,
@@ -47,7 +47,7 @@ def check_absence(base: PortRun, run: PortRun) -> Iterator[Finding]:
     if any("num_bad_epochs" in name for name in usual[-1].state):
         yield Finding(Gravity.NOT_COMPARED, "the rates without a replica, because they follow the loss")
     else:
-        yield from _schedules(usual, survivor, fix, 1 - 1 / run.plan.groups)
+        yield from until_failure(_schedules(usual, survivor, fix, 1 - 1 / run.plan.groups))
         yield Finding(Gravity.COMPARED, "absent replica: the rates")
     may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
     # If an iteration has several updates, ftkit undoes and repeats those of an interrupted one.

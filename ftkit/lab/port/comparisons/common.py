@@ -26,6 +26,7 @@ SOON = 3
 """A difference within this many updates after a fault is not taken for such an accident."""
 _OVERLAP = 6
 """How many samples two replicas must share before chance is ruled out."""
+NO_BATCHES = "the batches, which reach no layer as a positional argument"
 LATER = "the input of a later layer"
 NUMBER = re.compile(r"[-\d.]+")
 STATISTICS = re.compile(r".*\b(running_mean|running_var|num_batches_tracked)")
@@ -73,33 +74,65 @@ def compare_lengths(
         yield Finding(verdict, f"the number of optimizer steps is {ours} instead of {theirs}", fix)
 
 
-def samples_by_epoch(base: PortRun, run: PortRun) -> Iterator[list[set[int]]]:
+def samples_by_epoch(base: PortRun, run: PortRun, field: str = "samples") -> Iterator[list[set[int]]]:
     """Yield the samples of two replicas in each epoch, unless a replica repeats its own samples."""
     replicas = [run.of_process(process) for process in (0, base.plan.ranks)]
     for _, updates in groupby(base.of_process(0), lambda update: update.epoch):
         indices = {update.index for update in [*updates][:-2]}  # The last steps may hold padding.
         pair = [
-            [one for update in own if update.index in indices for one in update.samples] for own in replicas
+            [one for update in own if update.index in indices for one in getattr(update, field)]
+            for own in replicas
         ]
         if all(len(set(own)) == len(own) >= _OVERLAP for own in pair):
             yield [*map(set, pair)]
 
 
-def overlap(base: PortRun, run: PortRun) -> int:
-    """Return how many samples two replicas share in an epoch."""
-    shared = max((len(first & second) for first, second in samples_by_epoch(base, run)), default=0)
-    return shared if shared >= _OVERLAP else 0
+def overlap(base: PortRun, run: PortRun, field: str = "samples") -> int | None:
+    """Return how many samples two replicas share in an epoch, or None if the records do not show that."""
+    return max((len(first & second) for first, second in samples_by_epoch(base, run, field)), default=None)
 
 
-def shared_samples(base: PortRun) -> Iterator[Finding]:
-    """Check that the replicas divide the samples of each epoch."""
-    if count := overlap(base, base):
-        text = f"two replicas train on {count} equal samples in one epoch"
-        if any(update.reads_lanes for update in base.updates.values()):
-            fix = advice.OWN_PART
-        else:
-            fix = advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
-        yield Finding(Gravity.FAILED, text, fix)
+def shared_samples(base: PortRun, reference: PortRun | None = None) -> Iterator[Finding]:
+    """Check that the replicas divide the samples of each epoch, unless the reference's ranks do not."""
+    count = overlap(base, base) or 0
+    if count < _OVERLAP:
+        return
+    text = f"two replicas train on {count} equal samples in one epoch"
+    if reference is not None:
+        field = "rows" if overlap(base, reference) is None else "samples"
+        ours = overlap(base, base, field) or 0
+        theirs = overlap(base, reference, field)
+        if theirs is None or ours < _OVERLAP:
+            yield Finding(
+                Gravity.NOT_COMPARED, f"{text}, and the check cannot see whether the reference's do"
+            )
+            return
+        if 4 * theirs >= ours:  # The two scripts may draw other random orders.
+            return
+    if any(update.reads_lanes for update in base.updates.values()):
+        fix = advice.OWN_PART
+    else:
+        fix = advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
+    yield Finding(Gravity.FAILED, text, fix)
+
+
+def overwritten_files(run: PortRun) -> Iterator[Finding]:
+    """Check that no two replicas replace the same file in the loop or after it."""
+    for one, other in zip(run.with_end(0), run.with_end(run.plan.ranks), strict=False):
+        for path in sorted(one.written.keys() & other.written.keys()):
+            # A shared log, or a file of the setup, may be meant for all. Only the reference can tell.
+            if one.index and not one.written[path]:
+                yield failure(one, f"several replicas write {path}", advice.WRITER)
+
+
+def world_size_note(base: PortRun) -> str:
+    """Say where the script has read `WORLD_SIZE`, if that variable does not count the job's ranks."""
+    plan = base.plan
+    place = next(filter(None, (update.reads_world_size for update in base.of_process(0))), "")
+    if not place or plan.groups == 1:
+        return ""
+    size = plan.groups * plan.ranks
+    return f"the script reads WORLD_SIZE in {place}, which counts {plan.ranks} of the job's {size} ranks"
 
 
 def equal_streams(run: PortRun, *, are_equal: bool = True) -> set[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ftkit.lab.port import advice
-from ftkit.lab.port.comparisons.common import GROSS, SOON, compare_lengths
-from ftkit.lab.port.findings import Finding, Gravity, difference, failure, percent
+from ftkit.lab.port.comparisons.common import GROSS, SOON, STATISTICS, compare_lengths, private_values
+from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed, percent
 from ftkit.lab.port.noise import error
 from ftkit.lab.port.records import GRADIENTS, WEIGHTS, PortRun
 
@@ -17,6 +17,40 @@ _ROUNDINGS = 8
 
 
 def check_stand_in(planned: PortRun, run: PortRun) -> Iterator[Finding]:
+    """Compare the two runs, and name the running values that differ between the planned replicas."""
+    running = listed(_running_values(planned))
+    for finding in _compare(planned, run):
+        if running and finding.verdict <= Gravity.INCONCLUSIVE:
+            text = f"{finding.text}; each replica has a running value of its own in {running}"
+            yield Finding(finding.verdict, text, f"{advice.RUNNING}. Otherwise, {advice.OWN_BATCH}")
+        else:
+            yield finding
+    if running:
+        text = f"running values that differ between the replicas, and that an absence changes: {running}"
+        yield Finding(Gravity.NOT_COMPARED, text)
+
+
+def _running_values(planned: PortRun) -> set[str]:
+    """Return the names of the values that change during the training, and differ between two replicas.
+
+    A variable that differs from the start is left out, because it holds the batch or a time.
+    """
+    first, second = (planned.of_process(process) for process in (0, planned.plan.ranks))
+    found = private_values(planned)
+    for one, other in zip(first[1:], second[1:], strict=False):
+        lasting = {
+            name for name, value in first[0].variables.items() if second[0].variables.get(name) == value
+        }
+        ours, theirs, initial = (each.variables | each.attributes for each in (one, other, first[0]))
+        found |= {
+            name
+            for name in (lasting | one.attributes.keys()) & ours.keys() & theirs.keys()
+            if ours[name] not in (theirs[name], initial.get(name))
+        }
+    return {name for name in found if not STATISTICS.fullmatch(name)}
+
+
+def _compare(planned: PortRun, run: PortRun) -> Iterator[Finding]:
     """Require the same rates, gradients and weights in each step, up to rounding.
 
     Training may amplify rounding errors. A difference is a failure only if it is early, or sudden and large.

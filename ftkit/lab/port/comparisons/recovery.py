@@ -12,6 +12,7 @@ from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
     GROSS,
     LATER,
+    NO_BATCHES,
     SOON,
     STATISTICS,
     compare_lengths,
@@ -56,13 +57,14 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
     known = {tuple(update.batch[:1]) for update in wrong}
     fault = run.plan.updates_before.get(run.plan.fault_step, 0)
     only_rates = False
+    reported: set[str] = set()
     for pairs in walk(base, run, repeated, noise):
         found = [
             (place, name, usual, update)
             for usual, update in pairs
             for values in [values_of(usual)]
             for place, (name, value) in enumerate((update.rates if only_rates else values_of(update)).items())
-            if name not in replaced and values.get(name, value) != value
+            if name not in replaced and name not in reported and values.get(name, value) != value
             if not noise.allows(name, values[name], value)
         ]
         if not found:
@@ -79,8 +81,9 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
             text = f"step {update.step}: {text}, which the noise of the gradients may have caused"
         else:
             lost = lost_variables(base, run, repeated, update.index)
+            causes: list[Finding] = []
             if name in (*update.trained, LATER) and not (lost.names or usual.has_own_buffers):
-                yield from lost_average(base, update, text, noise)
+                causes += lost_average(base, update, text, noise)
             # In a run with survivors, their values show whether the failed step has changed this one.
             in_survivor = run.plan.kind is RunKind.KILL and any(
                 one[1] == name and not one[3].is_restart for one in found
@@ -89,7 +92,12 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
             if not fix:
                 text += lost.note
                 fix = _variable_fix(base, name, usual, update, lost)
-            yield failure(update, text, fix)
+            yield causes[0] if causes else failure(update, text, fix)
+            reported.update(one[1] for one in found)
+            if reported.isdisjoint((*update.rates, *update.trained, BATCH, LATER)):
+                continue  # The training is still the same, so further differences have causes of their own.
+            text = f"{run.plan.name}: the values after step {update.step}, in which the training differs"
+            yield Finding(Gravity.NOT_COMPARED, text)
             return
         only_rates = True
         yield Finding(Gravity.INCONCLUSIVE, text)
@@ -103,7 +111,7 @@ def check_recovery(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[F
         yield Finding(Gravity.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
     has_batches = any(one.step >= run.plan.fault_step and one.batch for one in run.updates.values())
     if not has_batches:
-        yield Finding(Gravity.NOT_COMPARED, "the batches, which reach no layer as a positional argument")
+        yield Finding(Gravity.NOT_COMPARED, NO_BATCHES)
     if not (only_rates or noise.too_large & {BATCH, GRADIENTS}):
         if run.plan.kind is RunKind.LOSS and run.has_ended:
             yield from _missing_files(base, run, repeated, fault)
@@ -130,9 +138,10 @@ def _end(base: PortRun, run: PortRun, repeated: PortRun) -> Iterator[Finding]:
         (COMPLETE not in base.signals and lost.others, advice.PATIENCE),
     )
     fix = next((fix for applies, fix in causes if applies), "")
-    yield from compare_lengths(base, run, fix, verdict)
     if is_one_short:
         yield Finding(verdict, "the survivor has ended one optimizer step early", fix)
+    else:
+        yield from compare_lengths(base, run, fix, verdict)
 
 
 def _evaluations(base: PortRun) -> list[Update]:

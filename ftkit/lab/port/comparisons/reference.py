@@ -9,6 +9,7 @@ from statistics import fmean
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
     GROSS,
+    NO_BATCHES,
     NUMBER,
     SOON,
     compare_lengths,
@@ -17,11 +18,13 @@ from ftkit.lab.port.comparisons.common import (
     lacks_scheduler,
     lost_average,
     miscounts,
-    overlap,
+    overwritten_files,
     shared_samples,
     walk,
+    world_size_note,
 )
 from ftkit.lab.port.comparisons.evidence import length_fix, reads_unprepared_loader, size_fix
+from ftkit.lab.port.comparisons.undisturbed import check_habits
 from ftkit.lab.port.findings import Finding, Gravity, difference, failure, listed, percent
 from ftkit.lab.port.noise import LIMIT, Noise, distance, error, size
 from ftkit.lab.port.records import (
@@ -33,6 +36,7 @@ from ftkit.lab.port.records import (
     Update,
 )
 
+_RATES = "the rates"
 _ROUNDING = 1e-3
 """The tolerance against the reference, whose sums may have another order even if both scripts are exact."""
 _LEAST_CHANGE = 3e-4
@@ -47,6 +51,59 @@ def check_reference(base: PortRun, reference: PortRun, repeated: PortRun) -> Ite
     if any(update.world_size != size_of_job for update in reference.updates.values()):
         text = f"the reference has not run distributed: it has no process group of {size_of_job} processes"
         yield Finding(Gravity.INCONCLUSIVE, text)
+        yield from check_habits(base)
+        return
+    if not reference.updates:
+        yield Finding(
+            Gravity.INCONCLUSIVE, "the check has seen no step of a torch optimizer in the reference"
+        )
+        yield from check_habits(base)
+        return
+    yield from _files(base, reference)
+    yield from shared_samples(base, reference)
+    if names := equal_streams(base) & equal_streams(reference, are_equal=False):
+        text = f"all replicas draw the same random numbers from {listed(names)}, unlike the reference"
+        yield Finding(Gravity.FAILED, text, advice.SEED)
+    yield from _evaluation(base, reference)
+    if miscounts(base):
+        yield from compare_lengths(reference, base, advice.ITERATIONS)
+    yield from _naming_world_size(base, reference, [*_training(base, reference, repeated)])
+
+
+def _naming_world_size(base: PortRun, reference: PortRun, findings: list[Finding]) -> Iterator[Finding]:
+    """Blame `WORLD_SIZE` if the script reads it, and a size differs by the number of replicas."""
+    note = world_size_note(base)
+    ours, theirs = map(_steady_update, (base, reference))
+    sizes = {
+        "a step's number of backward passes": (ours.num_backwards, theirs.num_backwards),
+        "the number of rows in its first input": (len(ours.rows), len(theirs.rows)),
+    }
+    differences = [
+        f"{name} is {own} instead of {usual}"
+        for name, (own, usual) in sizes.items()
+        if own and size_fix(own, usual, base.plan.groups)
+    ]
+    for finding in findings:
+        if note and finding.verdict is Gravity.FAILED and (differences or finding.fix == advice.WORLD_SIZE):
+            yield Finding(Gravity.FAILED, "; ".join([finding.text, *differences, note]), advice.VARIABLE)
+            note = ""
+        else:
+            yield finding
+
+
+def _steady_update(run: PortRun) -> Update:
+    """Return the second update if there is one, because the record of the first includes the setup."""
+    return run.updates.get((1, 0)) or next(iter(run.updates.values()))
+
+
+def _files(base: PortRun, reference: PortRun) -> Iterator[Finding]:
+    """Check that the replicas share files only if the reference's ranks do. The names may differ."""
+    overwritten = [*overwritten_files(base)]
+    if reference.error:  # It may have stopped before its ranks wrote their files.
+        yield from (Finding(Gravity.NOT_COMPARED, one.text) for one in overwritten[:1])
+        return
+    if overwritten and not any(overwritten_files(reference)):
+        yield from overwritten
         return
     ranks = base.plan.ranks
     ours, theirs = (files_of(run, ranks) for run in (base, reference))
@@ -59,15 +116,6 @@ def check_reference(base: PortRun, reference: PortRun, repeated: PortRun) -> Ite
     if paths and not is_shared:
         text = f"every replica writes files such as {min(paths)}, unlike the reference's ranks"
         yield Finding(Gravity.FAILED, text, advice.WRITER)
-    if not overlap(base, reference):
-        yield from shared_samples(base)
-    if names := equal_streams(base) & equal_streams(reference, are_equal=False):
-        text = f"all replicas draw the same random numbers from {listed(names)}, unlike the reference"
-        yield Finding(Gravity.FAILED, text, advice.SEED)
-    yield from _evaluation(base, reference)
-    if miscounts(base):
-        yield from compare_lengths(reference, base, advice.ITERATIONS)
-    yield from _training(base, reference, repeated)
 
 
 def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[Finding]:
@@ -78,37 +126,52 @@ def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[
     is_comparable = True
     has_gradients = _has_averaged_gradients(reference)
     leading = GRADIENTS if has_gradients else WEIGHTS
+    failed: set[str] = set()
     for pairs in walk(base, reference, repeated, noise):
         for update, usual in pairs:
-            yield from _inputs(base, reference, usual, update, noise)
-            if is_comparable and update.batch[:1] != usual.batch[:1]:
+            inputs = {
+                BATCH: _batches(base, reference, usual, update, noise),
+                _RATES: _rates(base, reference, usual, update, noise),
+            }
+            for name, findings in inputs.items():
+                if name not in failed and (finding := next(findings, None)):
+                    failed.add(name)
+                    yield finding
+            if is_comparable and not failed and _have_other_batches(usual, update):
                 is_comparable = False
                 yield Finding(
                     Gravity.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
                 )
-        if is_comparable:
-            for update, usual in pairs[:1]:
-                if has_gradients:
-                    errors = {
-                        name: error(usual.trained[name], value) for name, value in update.trained.items()
-                    }
-                else:
-                    errors = {WEIGHTS: _error_of_change(reference, usual, update)}
-                    if (
-                        errors[WEIGHTS] < GROSS
-                    ):  # Adam turns the rounding error of a zero gradient into a step.
-                        errors[WEIGHTS] = min(errors[WEIGHTS], _error_of_mean(pairs))
-                for name, found in errors.items():
-                    value = update.trained[name]
-                    num_rounded += name == leading and 0 < found < _ROUNDING / 100
-                    if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
-                        worst = max(worst, found)
-                    elif num_rounded <= SOON or found >= GROSS:
-                        yield from _other_gradient(base, reference, usual, update, name, noise)
-                    elif is_comparable:
-                        is_comparable = False
-                        text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
-                        yield Finding(Gravity.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
+        if not (pairs and is_comparable):
+            continue
+        update, usual = pairs[0]
+        errors = {} if failed else _errors(reference, pairs, has_gradients=has_gradients)
+        for name, found in errors.items():
+            value = update.trained[name]
+            num_rounded += name == leading and 0 < found < _ROUNDING / 100
+            if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
+                worst = max(worst, found)
+                continue
+            is_comparable = False
+            text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
+            if num_rounded > SOON and found < GROSS:
+                yield Finding(Gravity.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
+            elif not (update.is_indexed or (update.batch and usual.batch)):
+                yield Finding(
+                    Gravity.INCONCLUSIVE, f"{text}, but the check cannot see whether the batches do"
+                )
+            else:
+                failed.add(name)
+                yield next(_other_gradient(base, reference, usual, update, name, noise))
+            break
+        if failed:
+            is_comparable = False
+            yield Finding(
+                Gravity.NOT_COMPARED, f"reference: the gradients and weights after step {update.step}"
+            )
+    has_batches = all(any(one.batch for one in run.updates.values()) for run in (base, reference))
+    if not has_batches:
+        yield Finding(Gravity.NOT_COMPARED, NO_BATCHES)
     verdict = Gravity.FAILED if repeated.length == base.length else Gravity.INCONCLUSIVE
     yield from compare_lengths(reference, base, length_fix(base), verdict)
     if not has_gradients:
@@ -118,8 +181,25 @@ def _training(base: PortRun, reference: PortRun, repeated: PortRun) -> Iterator[
         yield Finding(Gravity.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
     elif is_comparable and not reference.error:
         results = ", gradients and weights" if has_gradients else " and gradients or changes of the weights"
-        text = f"reference: the rates, batches, random streams{results}, within {percent(worst)}"
+        inputs_text = "rates, batches" if has_batches else "rates"
+        text = f"reference: the {inputs_text}, random streams{results}, within {percent(worst)}"
         yield Finding(Gravity.COMPARED, text)
+
+
+def _errors(
+    reference: PortRun, pairs: list[tuple[Update, Update]], *, has_gradients: bool
+) -> dict[str, float]:
+    """Return the relative errors of the first process's gradients and weights in one update."""
+    update, usual = pairs[0]
+    if has_gradients:
+        return {name: error(usual.trained[name], value) for name, value in update.trained.items()}
+    found = _error_of_change(reference, usual, update)
+    # Adam turns the rounding error of a zero gradient into a step.
+    return {WEIGHTS: min(found, _error_of_mean(pairs)) if found < GROSS else found}
+
+
+def _have_other_batches(usual: Update, update: Update) -> bool:
+    return bool(update.batch and usual.batch) and update.batch[0] != usual.batch[0]
 
 
 def _has_averaged_gradients(reference: PortRun) -> bool:
@@ -170,8 +250,6 @@ def _size_fix(base: PortRun, ours: float, theirs: float) -> str:
 
 def _other_batch(base: PortRun, reference: PortRun, usual: Update, update: Update) -> Finding:
     """Explain why the port has another batch than the reference."""
-    if not update.batch:
-        return failure(update, "no layer in training mode has received a batch, unlike in the reference", "")
     text = f"{BATCH} differs"
     sizes = (len(update.dealt or update.samples), len(usual.samples))
     ours, theirs = ({s for one in run.updates.values() for s in one.samples} for run in (base, reference))
@@ -179,7 +257,9 @@ def _other_batch(base: PortRun, reference: PortRun, usual: Update, update: Updat
         return failure(update, text, advice.SET_EPOCH)
     if base.plan.groups > 1 and reads_unprepared_loader(base):
         return failure(update, text, advice.LOADER)
-    if not update.index and all(sizes) and sizes[0] != sizes[1]:
+    # With several passes in a step, the records hold the samples of only some.
+    is_one_pass = all(_steady_update(run).num_backwards <= 1 for run in (base, reference))
+    if not update.index and is_one_pass and all(sizes) and sizes[0] != sizes[1]:
         return failure(
             update, f"{text}, with {sizes[0]} samples instead of {sizes[1]}", _size_fix(base, *sizes)
         )
@@ -195,12 +275,24 @@ def _lacks_collectives(base: PortRun, reference: PortRun) -> bool:
     return base.plan.groups > 1 and any(ours.num_collectives < one.num_collectives for ours, one in pairs)
 
 
-def _inputs(
+def _batches(
     base: PortRun, reference: PortRun, usual: Update, update: Update, noise: Noise
 ) -> Iterator[Finding]:
-    """Compare the rates and batches of the reference's update `usual` with the port's."""
-    if update.batch[:1] != usual.batch[:1] and update.is_indexed and BATCH not in noise.too_large:
+    """Compare the batches of the reference's update `usual` with the port's."""
+    if _have_other_batches(usual, update) and update.is_indexed and BATCH not in noise.too_large:
         yield _other_batch(base, reference, usual, update)
+    if usual.batch and not update.batch and any(one.batch for one in base.updates.values()):
+        yield failure(update, "no layer in training mode has received a batch, unlike in the reference")
+    is_recorded = update.batch and usual.batch and not (update.unrecorded or usual.unrecorded)
+    if is_recorded and len(update.batch) != len(usual.batch) and update.index == 0:
+        text = f"the number of inputs is {len(update.batch)} instead of {len(usual.batch)}"
+        yield failure(update, text, _size_fix(base, len(update.batch), len(usual.batch)))
+
+
+def _rates(
+    base: PortRun, reference: PortRun, usual: Update, update: Update, noise: Noise
+) -> Iterator[Finding]:
+    """Compare their learning rates."""
     # The port may use another class of optimizer, if that of the reference communicates.
     planned = {name.rpartition("'s ")[2]: rate for name, rate in usual.rates.items()}
     for name, rate in update.rates.items():
@@ -210,9 +302,6 @@ def _inputs(
                 yield from lost_average(base, update, text, noise)
             fix = "" if expected == "absent" else _rate_fix(base, update, float(rate), float(expected))
             yield failure(update, text, fix)
-    if len(update.batch) != len(usual.batch) and update.index == 0:
-        text = f"the number of inputs is {len(update.batch)} instead of {len(usual.batch)}"
-        yield failure(update, text, _size_fix(base, len(update.batch), len(usual.batch)))
 
 
 def _rate_fix(base: PortRun, update: Update, ours: float, theirs: float) -> str:

@@ -9,9 +9,11 @@ from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
     equal_streams,
     miscounts,
+    overwritten_files,
     private_values,
     samples_by_epoch,
     shared_samples,
+    world_size_note,
 )
 from ftkit.lab.port.findings import Finding, Gravity, failure, listed
 from ftkit.lab.port.noise import distance
@@ -31,10 +33,6 @@ def check_alone(base: PortRun) -> Iterator[Finding]:
     yield from _loops(base)
     is_shared = False
     for one, other in zip(first, second, strict=False):
-        for path in one.written.keys() & other.written.keys():
-            # A shared log, or a file of the setup, may be meant for all. Only the reference can tell.
-            if one.index and not one.written[path]:
-                yield failure(one, f"several replicas write {path}", advice.WRITER)
         differs = distance(one.trained.get(WEIGHTS, ""), other.trained.get(WEIGHTS, ""))
         if is_shared and differs and one.trained and other.trained:
             is_averaged = one.trained.get(GRADIENTS) == other.trained.get(GRADIENTS)
@@ -51,8 +49,16 @@ def check_alone(base: PortRun) -> Iterator[Finding]:
     # The job heals such a replica in every run alike, so no comparison shows it.
     if diverged := [update for update in (*first, *second) if update.has_diverged]:
         yield failure(diverged[0], "the replicas' rates or weights differ without a fault", advice.ALIKE)
-    if first[0].has_loader and not base.plan.has_reference:
-        yield from shared_samples(base)
+    if not base.plan.has_reference:
+        yield from check_habits(base)
+    for what in sorted({what for update in base.updates.values() for what in update.unrecorded}):
+        yield Finding(Gravity.NOT_COMPARED, f"{what}, which the check could not read")
+    if note := world_size_note(base):
+        fix = advice.worded(advice.WORLD_SIZE, first[0].framework)
+        yield Finding(Gravity.NOT_COMPARED, f"{note}; if it sizes a batch or a rate by that, {fix}")
+    if first[0].own_plan not in (0, size := base.plan.groups * ranks):
+        text = f"planned_world_size={first[0].own_plan}, because the check has planned for its {size} ranks"
+        yield Finding(Gravity.NOT_COMPARED, text)
     if not base.has_ended:
         text = f"the script has not ended within {base.plan.limit} steps; use less data or more --steps"
         yield Finding(Gravity.INCONCLUSIVE, text)
@@ -76,6 +82,13 @@ def check_alone(base: PortRun) -> Iterator[Finding]:
     elif first[0].has_loader and base.plan.groups > 1:
         text = "the replicas' samples in an epoch, because they do not return unchanged, once per epoch"
         yield Finding(Gravity.NOT_COMPARED, text)
+
+
+def check_habits(base: PortRun) -> Iterator[Finding]:
+    """Check for what is a mistake unless the original does it too, where no run of the original can tell."""
+    yield from overwritten_files(base)
+    if base.with_end(0)[0].has_loader:
+        yield from shared_samples(base)
 
 
 def _loops(base: PortRun) -> Iterator[Finding]:
