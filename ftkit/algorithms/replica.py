@@ -248,6 +248,8 @@ class Replica:
 
     def before_parts(self) -> None:
         """Broadcast the buffers that a forward pass may read. No broadcast follows within the parts."""
+        if self._model.is_outdated():
+            self.refresh()
         self.buffers.set_due(True)
         self.buffers.before_forward(accumulates=True)
 
@@ -410,10 +412,12 @@ class Replica:
         )
 
     def _before_forward(self, *, accumulates: bool) -> None:
+        passes = self._passes
+        if passes.planned.in_part and passes.more_follow:  # `before_parts` has prepared for the extra parts.
+            return
         self._check_once()
         if self._model.is_outdated():
             self.refresh()
-        passes = self._passes
         self.buffers.before_forward(accumulates=accumulates or passes.more_follow or passes.planned.in_part)
         self._writes.before_forward()
 
@@ -530,6 +534,9 @@ class Replica:
         This is the autograd hook that is installed on each parameter. For a sharded parameter, FSDP2 has
         already reduced the gradient within the replica group.
         """
+        passes = self._passes
+        if passes.more_follow and self._owes_in == passes.step and not (self._held_back or passes.unused):
+            return  # This pass only accumulates, and an earlier gradient has recorded that.
         number = backward_id()
         running = self._pass
         if (

@@ -31,7 +31,7 @@ from ftkit.data.randomness import (
 )
 from ftkit.data.replay import Replay
 from ftkit.data.stream import Stream, StreamPosition
-from ftkit.runtime.state.seeds import SeedingIndices, global_generators, seeded
+from ftkit.runtime.state.seeds import SeedingIndices
 
 _USUAL_BATCH_SIZE = 32
 """The estimate for a sampler that declares no batch size. It only sets how far the sampler is read ahead."""
@@ -72,7 +72,7 @@ class IndexedEpoch:
         is_next: Callable[[int], bool],
         key_of: Callable[[int], str],
     ) -> Any:
-        """Load a batch with the random numbers of its key. The workers prefetch where `is_next` holds.
+        """Load a batch. Workers use the random numbers of its key, and prefetch where `is_next` holds.
 
         `drawn` has the indices of this rank's batches of the draw, which the order may have freed since.
         """
@@ -88,8 +88,7 @@ class IndexedEpoch:
             for at, indices in batches():
                 yield at, SeedingIndices(key_of(at), indices) if self._source.has_workers else indices
 
-        with seeded(key_of(position), global_generators()):
-            return self._source.load(self, position, plan)
+        return self._source.load(self, position, plan)
 
     def close(self) -> None:
         """Stop the DataLoader workers that load this epoch. Persistent workers keep running."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from operator import is_
+from itertools import chain
+from operator import is_, methodcaller
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -47,13 +48,25 @@ def _is_metric(holder: object) -> bool:
     return "distributed_available_fn" in vars(holder)
 
 
+def _is_mutable(value: object) -> bool:
+    if type(value) is tuple:
+        return not CONSTANTS.issuperset(map(type, value))
+    return isinstance(value, _MUTABLE)
+
+
+def _values_in(tables: Iterable[Table]) -> Iterator[object]:
+    return chain.from_iterable(map(methodcaller("values"), tables))
+
+
 class _Mark:
     """The attributes of some objects, and the contents of some values, at one moment."""
 
     def __init__(self, holders: Sequence[object], values: Iterable[_Value], *, on_host: bool) -> None:
         buffers = (buffers_of(holder) for holder in holders if isinstance(holder, nn.Module))
         tables: list[Table] = [*map(vars, holders), *buffers]
-        self._tables = [(table, {**table}) for table in tables]
+        self._tables = tables
+        self._copies = [*map(dict, tables)]
+        self._values = [*_values_in(tables)]
         self.contents = [
             (value, Savepoint(on_host=on_host).add(value.read(), value.load, is_shallow=value.load is None))
             for value in values
@@ -61,9 +74,12 @@ class _Mark:
 
     def assignments(self) -> list[tuple[Table, str, Any]]:
         """Return each attribute that has been assigned or deleted since, with its earlier value."""
+        is_alike = sum(map(len, self._tables)) == len(self._values)
+        if is_alike and all(map(is_, _values_in(self._tables), self._values)):
+            return []  # This usual case runs no Python code for each module.
         return [
             (now, key, before.get(key, _MISSING))
-            for now, before in self._tables
+            for now, before in zip(self._tables, self._copies, strict=True)
             if len(now) != len(before) or not all(map(is_, now.values(), before.values()))
             for key in now.keys() | before.keys()
             if now.get(key, _MISSING) is not before.get(key, _MISSING)
@@ -128,9 +144,8 @@ class Traces:
         for holder in holders:
             table = vars(holder)
             for key in table.keys() - self._ignored:
-                is_mutable = type(table[key]) not in CONSTANTS and isinstance(table[key], _MUTABLE)
-                if is_mutable and not (type(table[key]) is tuple and {*map(type, table[key])} <= CONSTANTS):
-                    values.append(_Value((id(holder), key), partial(_itself, table[key])))
+                if type(value := table[key]) not in CONSTANTS and _is_mutable(value):
+                    values.append(_Value((id(holder), key), partial(_itself, value)))
             if id(holder) in others:
                 buffers = buffers_of(others[id(holder)]).items()
                 values += [_Value((id(holder), key), partial(_itself, one)) for key, one in buffers]

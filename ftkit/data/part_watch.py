@@ -57,16 +57,12 @@ def marks_of(tensors: Sequence[torch.Tensor], *, reads: bool = False) -> Marks:
 
 
 class PartWatch:
-    """Watches the parameters and their gradients during one part.
+    """Watches the parameters and their gradients during some parts. A thorough watch reads the values."""
 
-    A thorough watch also reads the values. With `mutes`, each backward pass begins with zeros, which also
-    reaches the gradients that FSDP2 keeps to itself.
-    """
-
-    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool, mutes: bool) -> None:
+    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool) -> None:
         self._parameters = parameters
         self._is_thorough = is_thorough
-        self._mutes = mutes
+        self._mutes = False
         self._frozen = [(p, p.dtype) for p in parameters if not p.requires_grad] if is_thorough else []
         self._trained = [p for p in parameters if p.requires_grad] if is_thorough else parameters
         self._weights = marks_of(self._trained, reads=is_thorough)
@@ -80,13 +76,13 @@ class PartWatch:
 
     def _compare_gradients(self) -> None:
         self._has_changed |= not self._gradients.matches(self._mark_gradients())
-        self._gradients = marks_of(())  # The backward pass may free them.
 
     def _backward(self, run: Callable[..., Any], outputs: Any, roots: Any, *args: Any, **kwargs: Any) -> Any:
         # Reentrant checkpointing runs one pass within another, and the compiler traces one on fake tensors.
         if backward_id() != OUTSIDE or torch.compiler.is_compiling():
             return run(outputs, roots, *args, **kwargs)
         self._compare_gradients()
+        self._gradients = marks_of(())  # The backward pass may free them.
         if self._mutes and kwargs.get("accumulate_grad"):
             roots = tuple(root if root is None else torch.zeros_like(root) for root in roots)
         try:
@@ -99,8 +95,12 @@ class PartWatch:
             self._gradients = self._mark_gradients()
 
     @contextmanager
-    def running(self) -> Iterator[None]:
-        """Watch the block, which is the script's part."""
+    def running(self, *, mutes: bool) -> Iterator[None]:
+        """Watch the block, which is the script's part.
+
+        With `mutes`, each backward pass begins with zeros. That also reaches the gradients that FSDP2 holds.
+        """
+        self._mutes = mutes
         try:
             with around_backward(self._backward):
                 yield
@@ -111,7 +111,7 @@ class PartWatch:
         """Raise a `ConfigError` if the part has changed a gradient or a parameter."""
         if self._has_changed:
             raise ConfigError(_GRADIENTS)
-        # bitsandbytes casts a frozen bias in its first pass. The job's next part checks that bias again.
+        # bitsandbytes casts a frozen bias in its first pass. A new watch checks the parts after the first.
         is_cast = any(parameter.dtype != dtype for parameter, dtype in self._frozen)
         for before in [self._weights] if is_cast else [self._weights, self._frozen_weights]:
             if not before.matches(marks_of(before.tensors, reads=self._is_thorough)):

@@ -29,7 +29,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.features.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
-from ftkit.runtime.state.seeds import Generators, seeded
+from ftkit.runtime.state.seeds import Generators, restored, seed
 
 T = TypeVar("T")
 
@@ -154,7 +154,7 @@ class Parts:
         loader_interface(self._manager).start_step()
         if not planned.may_lack:
             [part] = self._draw.members
-            with ExitStack() as stack:
+            with restored(self._draw.generators), ExitStack() as stack:
                 yield part, self._enter(part, stack)
             return
         planned.seed.check_draws()
@@ -162,7 +162,8 @@ class Parts:
             for replica in self._passes.replicas:
                 replica.before_parts()
         try:
-            yield from self._run_watched()
+            with restored(self._draw.generators):
+                yield from self._run_watched()
         except ConfigError:
             raise
         except BaseException:
@@ -174,6 +175,7 @@ class Parts:
         parameters = self._parameters()
         _scale(parameters, 1 / draw.share)
         undoing = draw.traces.begin()
+        watch = PartWatch(parameters, is_thorough=draw.is_thorough)
         for part in draw.members:
             is_own = part is draw.members[-1]
             with ExitStack() as stack:
@@ -181,13 +183,13 @@ class Parts:
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
                 if not part.counts:
                     _mute(parameters, stack)
-                watch = PartWatch(parameters, is_thorough=draw.is_thorough, mutes=part.is_trial)
-                stack.enter_context(watch.running())
+                stack.enter_context(watch.running(mutes=part.is_trial))
                 yield part, batch
             if self._manager.errored() is None:
                 watch.check()
             if part is draw.members[0] and not is_own:
                 _take_from_graphs(parameters)
+                watch = PartWatch(parameters, is_thorough=draw.is_thorough)
         _scale(parameters, draw.share)
 
     def _parameters(self) -> list[torch.Tensor]:
@@ -199,7 +201,12 @@ class Parts:
         """Prepare for one part until `stack` is closed, and return its batch."""
         is_own = part is self._draw.members[-1]
         batch = part.batch if part.is_moved else self._lend(part, stack)
-        stack.enter_context(seeded(part.key, self._draw.generators, part.reached))
+        generators = self._draw.generators
+        if not part.reached:
+            seed(part.key, generators)
+        for name, state in part.reached.items():
+            generators[name].set(state)
+        stack.callback(lambda: part.reached.update({name: one.get() for name, one in generators.items()}))
         stack.enter_context(
             self._passes.part(is_last=is_own, is_filler=part.is_filler, is_trial=part.is_trial)
         )

@@ -25,7 +25,7 @@ from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.features.batch_check import tensors_within
-from ftkit.runtime.state.seeds import Generators, global_generators, seeded
+from ftkit.runtime.state.seeds import Generators, global_generators, restored, seed, seeded
 
 logger = logging.getLogger(__name__)
 
@@ -154,13 +154,15 @@ class Planner:
             draws, slot = divmod(position - positions[0], len(takers))
             return taker_of((start.index + draws) * self._rotates, slot, len(takers), present) == index
 
+        def key_of(position: int) -> str:
+            return self._batch_key(start.epoch, position, "load")
+
         def get(position: int) -> Any:
-            return epoch.get_seeded(
-                position, drawn, is_next, lambda at: self._batch_key(start.epoch, at, "load")
-            )
+            seed(key_of(position), self._globals)  # `draw_of` or a part seeds them again.
+            return epoch.get_seeded(position, drawn, is_next, key_of)
 
         def get_later(position: int) -> Any:
-            with self._runtime.spend(Use.DATA):
+            with self._runtime.spend(Use.DATA), restored(self._globals):
                 return get(position)
 
         is_checked = self._is_new and self._dealer.is_new("twice", Place())

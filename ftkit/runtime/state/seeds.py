@@ -43,22 +43,22 @@ def seed(key: str, generators: Generators) -> None:
 
 
 @contextmanager
-def seeded(key: str, generators: Generators, reached: dict[str, Any] | None = None) -> Iterator[None]:
-    """Use the streams of a key within the block, and then let the earlier streams continue.
-
-    `reached` receives the generators' states at the end of the block. A later block continues from them.
-    """
+def restored(generators: Generators) -> Iterator[None]:
+    """Let the present streams continue after the block, whatever it draws or seeds."""
     before = {name: generator.get() for name, generator in generators.items()}
-    seed(key, generators)
-    for name, state in (reached or {}).items():
-        generators[name].set(state)
     try:
         yield
     finally:
         for name, generator in generators.items():
-            if reached is not None:
-                reached[name] = generator.get()
             generator.set(before[name])
+
+
+@contextmanager
+def seeded(key: str, generators: Generators) -> Iterator[None]:
+    """Use the streams of a key within the block, and then let the earlier streams continue."""
+    with restored(generators):
+        seed(key, generators)
+        yield
 
 
 class JobSeed:
