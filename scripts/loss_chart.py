@@ -1,4 +1,4 @@
-"""Draw the held-out losses of `loss_curve.py` as an SVG chart, over steps and over samples."""
+"""Draw the held-out losses of `loss_curve.py` as an SVG chart, over steps and over machine time."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ LINES = {
     "shrinking": ("faults, with a shrinking batch", 'stroke="#1b9e8f" stroke-width="1.8"', "#1b9e8f"),
 }
 """The label, the style and the colour of each system. The first line is wide, as another may cover it."""
+AXES = {"steps": "steps", "passes": "machine time, in passes"}
 
 
 class Curve(NamedTuple):
@@ -30,13 +31,17 @@ class Curve(NamedTuple):
     system: str
     steps: list[int]
     samples: list[int]
+    passes: list[int]
+    """The machine time, in which a replica's forward and backward pass is the unit."""
     losses: list[float]
 
     @classmethod
     def of(cls, system: str, entries: Iterable[Mapping[str, Any]]) -> Curve:
         """Collect the entries of a journal that have a loss."""
         found = [entry for entry in entries if "loss" in entry]
-        return cls(system, *([entry[key] for entry in found] for key in ("step", "samples", "loss")))
+        return cls(
+            system, *([entry[key] for entry in found] for key in ("step", "samples", "passes", "loss"))
+        )
 
     def loss_at(self, samples: float) -> float:
         """Return the loss after so many samples, interpolated between two evaluations."""
@@ -72,7 +77,7 @@ def _panel(
         yield _text(left - 8, y(tenths / 10) + 4, f"{tenths / 10:.1f}", "end")
     for value in range(0, length + 1, tick(length, 6)):
         yield _text(x(value), FLOOR + 18, f"{value:,}", "middle")
-    yield _text(left + PANEL / 2, FLOOR + 36, unit, "middle")
+    yield _text(left + PANEL / 2, FLOOR + 36, AXES[unit], "middle")
     yield '<g clip-path="url(#losses)">'
     for system, runs in curves.items():
         _, style, colour = LINES[system]
@@ -120,5 +125,5 @@ def as_svg(curves: Mapping[str, Sequence[Curve]], replicas: Sequence[int]) -> st
         parts.append(f'<path d="M{left} 39h22" {style}/>')
         parts.append(_text(left + 28, 43, label, style=f' fill="{colour}" font-weight="600"'))
     parts += _panel(curves, "steps", LEFT, low, high)
-    parts += _panel(curves, "samples", LEFT + PANEL + GAP, low, high)
+    parts += _panel(curves, "passes", LEFT + PANEL + GAP, low, high)
     return "\n".join([*parts, *_strip(replicas), "</svg>"]) + "\n"

@@ -13,12 +13,16 @@ loop is that of the README's stage 2:
 The trace is compressed to the run's steps. A preempted replica is killed with its keeper, and an arriving
 one is a new process. The text is that of Python's standard library. The learning rate is constant after a
 warm-up, so that a loss can be compared at any number of steps or samples.
+
+The trace is not replayed in real time, so the machine time is counted in passes. A step occupies each of its
+replicas for as many passes as the busiest one runs. That counts idle passes, but no pause for a fault.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import multiprocessing
 import os
 import random
@@ -219,6 +223,11 @@ def train(run: Run) -> list[Row]:
         for process in running.values():
             if process.is_alive():
                 _kill(process)
+    passes = 0
+    for number in sorted(steps):
+        present = steps[number]["replicas"]
+        passes += present * (1 if run.system == "shrinking" else math.ceil(run.replicas / present))
+        steps[number]["passes"] = passes
     return [steps[number] for number in sorted(steps)]
 
 
@@ -243,6 +252,7 @@ def summary(
         "system": curves[0].system,
         "replicas": round(fmean(entry["replicas"] for run in runs for entry in run), 2),
         "samples": round(fmean(run[-1]["samples"] for run in runs)),
+        "passes": round(fmean(run[-1]["passes"] for run in runs)),
         "loss": spread([curve.losses[-1] for curve in curves]),
         "difference": spread([own.losses[-1] - calm.losses[-1] for own, calm in pairs]),
         "equal_samples": round(samples),

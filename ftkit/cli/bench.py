@@ -49,6 +49,7 @@ SYSTEMS = (
     *("ftkit", "ftkit-cold", "ftkit-default", "ftkit-stored"),
     *("torchft", "torchft-cold", "torchft-default"),
     *("torchrun", "torchrun-default"),
+    *("ftkit-plan1", "ftkit-plan8", "ftkit-plan32", "torchrun-plan8"),
 )
 """The systems that `ftkit bench goodput` can run."""
 
@@ -107,7 +108,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=systems,
         metavar="NAME,...",
         help=f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports "
-        "torch again; ftkit-stored takes no snapshots, and needs --groups 1 (default: all that apply)",
+        "torch again; ftkit-stored takes no snapshots, and needs --groups 1; a plan keeps that many batches "
+        "per machine of the full job, and needs --trace (default: all that apply, without the plans)",
     )
     goodput.add_argument(
         "--trace",

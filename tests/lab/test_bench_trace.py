@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import runpy
 import socket
 import subprocess
 import sys
@@ -11,10 +12,12 @@ import time
 from functools import partial
 from itertools import accumulate, islice, pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from ftkit.errors import ConfigError
 from ftkit.lab.bench.comparison import losses, ranking, slow_link, trace, trace_systems
@@ -22,6 +25,7 @@ from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.losses import NodeLife, Recording, Span
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.trace import Node, Period
+from ftkit.lab.bench.workloads.accumulated import Accumulated
 from ftkit.lab.bench.workloads.counted import marks, used_slots
 from ftkit.lab.bench.workloads.padded import order
 from transport import HTTPTransport
@@ -119,7 +123,7 @@ def steps(since, first, number, nodes, step_s=1.0):
     ]
 
 
-def evaluate(commits, last, spans=(), end=None):
+def evaluate(commits, last, spans=(), end=None, **workload):
     """Evaluate a change at 10 s. Three nodes always exist, and the fourth has the life `last`."""
     recording = Recording(
         edges=[0, 10, end or commits[-1].monotonic],
@@ -127,6 +131,7 @@ def evaluate(commits, last, spans=(), end=None):
         commits=commits,
         spans=[Span(kind=kind, node=n, began_at=a, ended_at=b) for kind, nodes, a, b in spans for n in nodes],
         notice_s=17,
+        **workload,
     )
     return losses.evaluate(recording, PERIODS)
 
@@ -166,6 +171,43 @@ def test_the_total_counts_steps_that_are_a_little_longer_and_says_how_exact_it_i
 def test_lost_time_is_not_counted_again_as_overhead():
     row, _ = evaluate([*steps(-8, 0, 9, 4, 2.0), *steps(110, 9, 9, 4, 2.0)], NodeLife(began_at=-9))
     assert (row["lost_s"], row["overhead_s"], row["total_s"]) == (400, 1800, 2200)
+
+
+@pytest.mark.parametrize(("plan", "idle_s"), [(8, 0), (5, 3 / 8 * 3200)])
+def test_the_total_counts_the_passes_in_which_a_node_has_no_batch(plan, idle_s):
+    """Four nodes need two passes for five batches, as they do for eight. Both passes sleep for 1 s."""
+    row, _ = evaluate(steps(-5, 0, 21, 4, 2.5), NodeLife(began_at=-9), plan=plan, sleep_s=1.0)
+    assert (row["lost_s"], row["overhead_s"], row["idle_s"]) == (0, 800, idle_s)
+    assert row["total_s"] == 800 + idle_s
+
+
+def test_the_usual_step_of_an_unmeasured_number_of_nodes_has_its_own_number_of_passes():
+    recording = Recording(plan=8, sleep_s=1.0)
+    assert [recording.usual_s({4: 2.5, 8: 1.5}, size) for size in (3, 7, 8)] == [3.5, 2.5, 1.5]
+
+
+@pytest.mark.parametrize(
+    ("samples", "keeps"),
+    [([(0, 1), (2, 3)], True), ([(0, 1), (2,)], False), ([(0, 1), (1, 2)], False), ([(), ()], False)],
+)
+def test_a_job_keeps_its_batches_only_if_each_step_has_as_many_new_samples(samples, keeps):
+    commits = steps(-2, 0, 20, 4)
+    later = [tuple(range(first, first + 2)) for first in range(max([-1, *samples[1]]) + 1, 40, 2)]
+    every = [*samples, *(later if any(samples) else [()] * 18)]
+    commits = [replace(commit, samples=own) for commit, own in zip(commits, every, strict=False)]
+    assert evaluate(commits, NodeLife(began_at=-9))[0]["keeps_its_batches"] is keeps
+
+
+@pytest.mark.parametrize(
+    ("batches", "weight", "nodes"), [([4, 5], 1 / 2, [7]), ([4, 4], 1 / 2, None), ([4, 5], 1, None)]
+)
+def test_a_planned_step_counts_only_if_its_gradient_is_the_mean_of_its_batches(
+    batches, weight, nodes, tmp_path
+):
+    flags = SimpleNamespace(state_mib=0, plan=2, groups=1, period_ms=0, node=7, journal=tmp_path / "journal")
+    work = Accumulated(flags)
+    work.accumulate(work.model, batches, weight)
+    assert work.after_commit().get("nodes") == nodes
 
 
 def test_a_slow_link_limits_the_real_bytes_of_all_sources_together(monkeypatch):
@@ -319,3 +361,25 @@ def test_ftkit_trains_each_sample_once_through_bursts_and_total_losses(tmp_path)
     assert (found["changes"], row["samples_lost_or_repeated"]) == (4, 0)
     assert 0 < row["step_cpu_ms"] < row["step_ms"]
     assert row["samples"] > 0 < min(row["lost_s"], row["lost_with_notices_s"], *found["floor_spread_s"])
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("system", "idle_share", "depends"),
+    [("ftkit-plan1", 1 / 4, "no"), ("torchrun-plan8", 0, "through its random numbers"), ("ftkit", 0, "yes")],
+)
+def test_a_replay_shows_who_keeps_its_batches_and_what_that_costs(system, idle_share, depends, tmp_path):
+    """Two of three nodes remain for 120 s. They divide 24 batches evenly, but not three."""
+    (tmp_path / "trace.csv").write_text("0,add,a\n0,add,b\n0,add,c\n600000,remove,a\n")
+    words = ["bench", "goodput", f"--systems={system}", "--period-ms=300", "--json", "--trace", "trace.csv"]
+    words += ["--trials=1", "--undisturbed=2", "--failure=kill"]
+    command = [sys.executable, "-m", "ftkit.cli.main", *words]
+    found = json.loads(subprocess.check_output(command, cwd=tmp_path))
+    (row,) = found["rows"]
+    assert row["samples_lost_or_repeated"] == 0
+    assert idle_share * 240 / 4 <= row["idle_s"] <= idle_share * 240
+    found["rows"].append(row | {"system": "torchft"})  # The tables compare each row with that peer.
+    table = runpy.run_path(str(Path(__file__).parents[2] / "scripts/benchmark_tables.py"))["TABLES"]["plans"]
+    assert table.cells(table.rows[system].pick(found))[-1] == depends

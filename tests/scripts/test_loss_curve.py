@@ -28,6 +28,7 @@ def test_a_planned_batch_keeps_its_loss_through_faults_and_a_shrinking_one_sees_
     assert 1 < planned["replicas"] < 2
     assert planned["loss"] == pytest.approx(undisturbed["loss"], abs=2e-4)
     assert shrinking["samples"] < planned["samples"] == ddp["samples"]
+    assert shrinking["passes"] == shrinking["samples"] / 8 < planned["passes"] == ddp["passes"] == 80
     table = runpy.run_path(str(SCRIPTS / "benchmark_tables.py"))["TABLES"]["loss"]
     assert all(table.cells(shrinking))
     assert len(ElementTree.parse(tmp_path / "loss.svg").findall(".//{*}polyline")) == 6

@@ -76,6 +76,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         return _measure_trace(args, given, progress)
     if args.failure in ("kill", "silence") or args.transfer_ms:
         raise ConfigError("--failure kill, --failure silence and --transfer-ms need --trace")
+    if any("-plan" in name for name in args.systems or ()):
+        raise ConfigError("the systems that keep their batch, such as ftkit-plan8, need --trace")
     if args.trials is not None:
         raise ConfigError("--trials needs --trace; use --kills to measure more faults")
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
@@ -142,10 +144,7 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
         args.period_ms = 1000.0
     workload = {"batch_size": 1, **chosen(args, "period_ms", "transfer_ms", "state_mib")}
     workload["groups"] = max(node.slot for node in nodes) + 1
-    flags = workload | {
-        "workload": "counted:Counted",
-        "loader_options": {"shuffle": False},
-    }
+    flags = workload | {"loader_options": {"shuffle": False}}
     # A node with a notice never falls silent, and a notice changes no transfer.
     has_notices = failure == "host" and not args.transfer_ms
 

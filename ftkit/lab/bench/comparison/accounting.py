@@ -33,7 +33,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     nodes: frozenset[int] = frozenset()
     """In the replay of a trace, the nodes whose gradients the step has used."""
     samples: tuple[int, ...] = ()
-    """The samples of those nodes."""
+    """The samples of those nodes. If the job keeps its batch, one number stands for all of a step."""
 
 
 def read_commits(journal: Path) -> list[Commit]:

@@ -8,6 +8,9 @@ steps lose nothing unless they stall, like the quiet time that the replay skips.
 The overhead is the part of the usual steps that is not the workload's sleep. It covers the whole trace, also
 the skipped time. The total is the loss and the overhead together. A few calm steps stand for all that time,
 so the overhead has a margin of two standard errors.
+
+If a job keeps its batch, and its nodes do not divide the batches evenly, some nodes idle during a step's last
+pass. That time is a third part of the total.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import itertools
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -81,11 +84,26 @@ class Recording:
     rests: dict[int, list[QuietTime]] = field(default_factory=dict)
     """The rests of each number of nodes."""
     sleep_s: float = 1.0
-    """How long the workload sleeps in each step."""
+    """How long the workload sleeps for each batch."""
+    plan: int = 0
+    """The number of batches in each step, or 0 if each node that is present has one."""
     notice_s: float = 0.0
     """How long the replayed notices were."""
     num_exits: int = 0
     """How often a node has exited by itself."""
+
+    def busy_s(self, num_nodes: int) -> float:
+        """Return how long the workload sleeps in a step of so many nodes, on the average node."""
+        return self.sleep_s * (self.plan / num_nodes if self.plan and num_nodes else 1)
+
+    def longest_s(self, num_nodes: int) -> float:
+        """Return how long the workload sleeps in such a step on the node with the most batches."""
+        return self.sleep_s * (math.ceil(self.plan / num_nodes) if self.plan and num_nodes else 1)
+
+    def usual_s(self, measured_s: dict[int, float], num_nodes: int) -> float:
+        """Return the usual step of any number of nodes, with the overhead of the nearest measured numbers."""
+        overheads_s = [step_s - self.longest_s(size) for size, step_s in measured_s.items()]
+        return self.longest_s(num_nodes) + float(np.interp(num_nodes, [*measured_s], overheads_s))
 
     def present(self, since: float, until: float) -> dict[int, NodeLife]:
         """Return the nodes that have existed between two times."""
@@ -119,20 +137,23 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
     ]
     total = _rounded({cause: sum(own[cause] for own in lost) for cause in CAUSES})
 
-    def overhead_with(steps_s: dict[int, float]) -> float:
+    def spent_s(sleep_s: Callable[[int], float], steps_s: dict[int, float]) -> float:
+        """Return the machine time of the whole trace in which usual steps do anything but this sleep."""
         return sum(
             (available_s([period]) - sum(own.values()))
-            * (1 - recording.sleep_s / _usual_s(steps_s, len(period.nodes)))
+            * (1 - sleep_s(len(period.nodes)) / recording.usual_s(steps_s, len(period.nodes)))
             for period, own in zip(periods, lost, strict=True)
         )
 
-    overhead_s = overhead_with(usual_s)
+    overhead_s = spent_s(recording.longest_s, usual_s)
+    idle_s = spent_s(recording.busy_s, usual_s) - overhead_s
     most = max(usual_s)
     errors_s = [
-        overhead_with(usual_s | {size: usual_s[size] + error_s}) - overhead_s
+        spent_s(recording.longest_s, usual_s | {size: usual_s[size] + error_s}) - overhead_s
         for size, error_s in _errors_s(calm_s).items()
     ]
     samples = [sample for step in steps for sample in step.samples]
+    num_wrong = miscounted(samples) * (recording.plan or 1) if samples else UNCOUNTED
     row = {
         "step_ms": round(1e3 * usual_s[most]),
         "step_cpu_ms": _step_cpu_ms(recording.rests.get(most, []), usual_s[most] / most),
@@ -140,11 +161,13 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
         **total,
         "overhead_s": round(overhead_s, 2),
         "overhead_margin_s": round(2 * math.hypot(*errors_s), 2) if errors_s else None,
-        "total_s": round(total["lost_s"] + overhead_s, 2),
+        "idle_s": round(idle_s, 2),
+        "total_s": round(total["lost_s"] + overhead_s + idle_s, 2),
         "share_percent": round(100 - 100 * total["lost_s"] / available_s(periods), 3),
         "exits": recording.num_exits,
-        "samples": len(samples),
-        "samples_lost_or_repeated": miscounted(samples) if samples else UNCOUNTED,
+        "samples": len(samples) * (recording.plan or 1),
+        "samples_lost_or_repeated": num_wrong,
+        "keeps_its_batches": num_wrong == 0 and len({len(step.samples) for step in steps}) == 1,
     }
     return row, each
 
@@ -187,11 +210,6 @@ def _step_cpu_ms(rests: Sequence[QuietTime], per_node_s: float) -> float | None:
     return round(1e3 * per_node_s * sum(rest.cpu_s for rest in rests) / seconds, 1) if seconds else None
 
 
-def _usual_s(usual_steps_s: dict[int, float], num_nodes: int) -> float:
-    """Return the usual step of any number of nodes, from those of the nearest measured numbers."""
-    return float(np.interp(num_nodes, [*usual_steps_s], [*usual_steps_s.values()]))
-
-
 def _lost_in_steps(
     recording: Recording, steps: Sequence[Commit], usual_steps_s: dict[int, float]
 ) -> Iterator[tuple[float, str, float]]:
@@ -206,7 +224,7 @@ def _lost_in_steps(
     for before, step in itertools.pairwise(steps):
         since = before.monotonic
         until = step.monotonic
-        usual_s = _usual_s(usual_steps_s, len(step.nodes))
+        usual_s = recording.usual_s(usual_steps_s, len(step.nodes))
         if until <= first or calm.get(step, math.inf) < STALL * usual_s:
             continue
         nearby = [span for span in spans if span.began_at < until and span.ended_at > since]

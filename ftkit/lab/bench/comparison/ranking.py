@@ -16,7 +16,7 @@ def combine(runs: Sequence[Row]) -> Row:
     for figure in (name for name in ("lost", "lost_with_notices", "overhead", "total") if f"{name}_s" in row):
         row[f"{figure}_spread_s"] = spread([run[f"{figure}_s"] for run in runs])
         row[f"{figure}_s"] = row[f"{figure}_spread_s"][0]
-    return row | most_wrong(runs)
+    return row | most_wrong(runs) | {"keeps_its_batches": all(run.get("keeps_its_batches") for run in runs)}
 
 
 def most_wrong(runs: Sequence[Row]) -> Row:

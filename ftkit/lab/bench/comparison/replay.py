@@ -44,7 +44,8 @@ class TraceReplay:
         self._system = system
         self._workload = workload
         self._failure = failure
-        self._recording = Recording(sleep_s=workload["period_ms"] / 1e3, notice_s=system.notice_s)
+        sleep_s = workload["period_ms"] / 1e3 * (workload["groups"] / system.plan if system.plan else 1)
+        self._recording = Recording(sleep_s=sleep_s, notice_s=system.notice_s, plan=system.plan)
         self._pids: dict[Node, int] = {}
         self._silent: list[int] = []
         self._bytes_read = 0

@@ -58,25 +58,33 @@ class TraceSystem(systems.System):
     """The seconds after a total loss until the coordinator has forgotten the nodes. No replay skips them."""
     notice_s: float = 0.0
     """The replayed part of a notice, or 0 if a node does best to train until it is gone."""
+    plan: int = 0
+    """The number of batches in each step, or 0 if each node that is present has one."""
 
 
 def describe(name: str, periods: Sequence[Period], port: int, workload: Row) -> TraceSystem:
     """Return how to run the system `name`. `systems.describe` explains the names.
 
+    A name such as "ftkit-plan8" has the best settings, and keeps a batch of eight batches for each machine of
+    the full job.
+
     torchrun saves at the interval of Young's formula. The others do so only if the trace has a total loss.
     """
     system, _, variant = name.partition("-")
+    plan = int(variant.removeprefix("plan")) * workload["groups"] if variant.startswith("plan") else 0
     period_s = workload["period_ms"] / 1e3
     between_s = sum(period.seconds for period in periods) / len({period.nodes for period in periods})
     every = systems.steps_between_saves(workload["state_mib"], between_s, period_s)
     pairs = itertools.pairwise(periods)
     if system != "torchrun" and all(before.nodes & period.nodes for before, period in pairs):
         every = 0
-    is_preloaded = not variant and system != "ftkit"
+    is_preloaded = (plan or not variant) and system != "ftkit"
     own = {"system": system, "checkpoint_every_steps": every, "restart_s": 0.0 if is_preloaded else START_S}
+    own |= {"plan": plan, "workload": "accumulated:Accumulated" if plan else "counted:Counted"}
     make = {"ftkit": _ftkit, "torchft": _torchft, "torchrun": _torchrun}[system]
     return TraceSystem(
-        label=systems.label(system, variant, "best settings"),
+        label=f"{system}, {plan} batches" if plan else systems.label(system, variant, "best settings"),
+        plan=plan,
         cycle_s=max(1, every) * period_s,
         lag_s=every * period_s,
         **make(own, port, {**workload, "first_size": len(periods[0].nodes)}, is_tuned=variant != "default"),

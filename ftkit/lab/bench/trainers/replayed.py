@@ -11,10 +11,14 @@ import importlib
 import signal
 import socket
 import time
+from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
+from torch.utils.data import DataLoader
+
+import ftkit
 from ftkit.groups.torch_inside import TCPStore
 from ftkit.lab.bench.comparison import forked_keeper, slow_link
 from ftkit.lab.bench.trainers.base import read_flags
@@ -42,6 +46,24 @@ class Ftkit(WithFtkit):
             self._began_at["transfer"] = event.monotonic
         elif event.kind == "abort":
             log_span(self.flags, "failure", event.monotonic)
+
+
+class PlannedFtkit(Ftkit):
+    """A node with `planned_world_size`, and with the loop that the README recommends."""
+
+    def wrap(self) -> None:
+        """Prepare the model, the optimizer, and a loader that no replay reads to its end."""
+        self.manager = ftkit.Manager(**self.flags.manager_options, planned_world_size=self.flags.plan)
+        loader: Any = DataLoader(cast("Any", range(1 << 24)))
+        self.model, self.optimizer, loader = ftkit.prepare(self.manager, self.model, self.optimizer, loader)
+        self._batches = iter(loader)
+
+    def train(self) -> None:
+        """Train on this node's parts of the next step."""
+        batch = self.batch()
+        self.optimizer.zero_grad()
+        self.work.accumulate(self.model, map(int, ftkit.parts(batch)))
+        self.optimizer.step()
 
 
 class Torchft(WithTorchft):
@@ -99,6 +121,25 @@ class Torchrun(WithTorchrun):
             log_span(self.flags, "failure", time.monotonic())
 
 
+class AccumulatingTorchrun(Torchrun):
+    """A worker that keeps the job's batch by accumulating. It divides the step as evenly as ftkit does."""
+
+    def train(self) -> None:
+        """Train on this rank's batches of the next step, and average only after the last one."""
+        flags = self.flags
+        *earlier, last = range(self.position + flags.rank, self.position + flags.plan, flags.ranks)
+
+        def batches() -> Iterator[int]:
+            with self.model.no_sync():
+                yield from earlier
+            yield last
+
+        self.optimizer.zero_grad()
+        self.work.accumulate(self.model, batches(), flags.ranks / flags.plan)
+        self.optimizer.step()
+        self.position += flags.plan
+
+
 def main() -> None:
     """Train. A node's later processes first wait for `restart_s`, which stands for their imports."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # An agent's handler cannot end a blocked collective.
@@ -113,7 +154,9 @@ def main() -> None:
     if transfer_s and flags.state_mib and flags.system != "torchrun":
         flags.sleep_s = 0.0
         slow_link.limit((flags.state_mib << 20) / transfer_s, partial(log_span, flags, "transfer"))
-    {"ftkit": Ftkit, "torchft": Torchft, "torchrun": Torchrun}[flags.system](flags).run()
+    shrinking = {"ftkit": Ftkit, "torchft": Torchft, "torchrun": Torchrun}
+    planned = {"ftkit": PlannedFtkit, "torchrun": AccumulatingTorchrun}
+    (planned if flags.plan else shrinking)[flags.system](flags).run()
 
 
 if __name__ == "__main__":

@@ -24,9 +24,10 @@ SLOTS_PER_WEIGHT = 32
 """How many bits of a float64 stand for a slot each. The other bits absorb the rounding of the average."""
 
 
-def log_span(flags: Any, kind: str, began_at: float) -> None:
-    """Log a `Span` that ends now."""
-    write(flags.journal.with_name(SPANS), kind, node=flags.node, began_at=began_at)
+def log_span(flags: Any, kind: str, began_at: float, ended_at: float | None = None) -> None:
+    """Log a `Span`, which ends now by default."""
+    ended_at = time.monotonic() if ended_at is None else ended_at
+    write(flags.journal.with_name(SPANS), kind, node=flags.node, began_at=began_at, monotonic=ended_at)
 
 
 def marks(slot: int, sample: int, num_slots: int) -> list[int]:
