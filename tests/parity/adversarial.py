@@ -3,6 +3,7 @@
 import torch
 from torch import nn
 
+import ftkit
 from tests.parity.parts import X, Y, mlp, sgd
 
 
@@ -23,7 +24,7 @@ class Adversaries(nn.Module):
     def critic_loss(self, rows):
         return self.critic(torch.cat([Y[rows], -self.generator(X[rows]).detach()])).sigmoid().mean()
 
-    def train_on(self, run, rows, backward, optimizers, schedules, schedule_steps=1):
+    def train_on(self, run, batch, backward, optimizers, schedules, schedule_steps=1):
         """Make both updates of a batch in a script's own loop."""
         step = schedules[0].state_dict()["last_epoch"] // schedule_steps
         run.reached("before_forward", step)
@@ -33,6 +34,7 @@ class Adversaries(nn.Module):
                 run.reached("between_optimizers", step)
                 run.watch_backward(self, step)
             optimizer.zero_grad()
-            backward(loss(rows))
+            for rows in ftkit.parts(batch):
+                backward(loss(rows))
             optimizer.step()
             schedule.step()

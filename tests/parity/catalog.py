@@ -45,6 +45,8 @@ class Situation:
     arguments: dict = field(default_factory=dict)
     layout: str = "single"
     """A situation that names another layout runs only in that one."""
+    follows_advice: bool = False
+    """See `Run.follows_advice`."""
 
     @property
     def ranks(self) -> int:

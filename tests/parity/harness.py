@@ -9,6 +9,7 @@ import signal
 import time
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -28,7 +29,7 @@ class Process:
         self._path = folder / str(run["name"])
         module = f"tests.parity.situations.{situation.module}"
         order = {"folder": str(folder), "module": module, "function": situation.name}
-        order["run"] = run | {"layout": situation.layout}
+        order["run"] = run | {"layout": situation.layout, "follows_advice": situation.follows_advice}
         words = [
             str(Path(__file__).with_name("script.py")),
             json.dumps(order | {"arguments": situation.arguments}),
@@ -75,6 +76,43 @@ class Job:
         name = f"{'replica' if run['ftkit'] else 'oracle'}{run['index']}-{len(self.processes)}"
         self.processes.append(Process(self._situation, self._folder, env, name=name, **run))
         return self.processes[-1]
+
+    def start_replica(self, settings: dict, index: int, kill: dict | None) -> list[Process]:
+        """Start the ranks of one replica. `settings` has the variables of ftkit, without their prefix."""
+        size, ranks = self._situation.replicas, self._situation.ranks
+        own = settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
+        env = {f"FTKIT_{name}": str(value) for name, value in own.items()}
+        if ranks > 1:
+            env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(1)[0])}
+            env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(ranks))
+        return [
+            self.start(
+                env | dict.fromkeys(("RANK", "LOCAL_RANK") * (ranks > 1), str(rank)),
+                ftkit=True,
+                size=size * ranks,
+                index=index * ranks + rank,
+                kill=kill,
+                is_planned="PLANNED_BATCH" in settings,
+            )
+            for rank in range(ranks)
+        ]
+
+    def await_kill(self, replicas: list[Process], kill: dict) -> int:
+        """Wait for the victim's death, remove its ranks from `replicas`, and return where they were."""
+        lost = slice(kill["victim"] + 1 - self._situation.ranks, kill["victim"] + 1)
+        *others, victim = replicas[lost]
+        del replicas[lost]
+        what = f"the kill {kill}"
+        self.wait(lambda: all(p.child.poll() is not None for p in (*others, victim)), what, replicas)
+        was_killed = victim.child.poll() == -signal.SIGKILL
+        self.wait(lambda: True, what, [] if was_killed else [*others, victim])
+        self.require(was_killed and victim.steps()[-1] == kill["step"], f"{what} did not happen")
+        return lost.start
+
+    def await_end(self, replicas: list[Process], kill: dict | None) -> None:
+        what = f"the end (kill: {kill})"
+        self.wait(lambda: all(p.child.poll() is not None for p in replicas), what, replicas)
+        self.require(all(p.read(".json") for p in replicas), "a replica exited in the middle of its script")
 
     def require(self, condition: object, otherwise: str) -> None:
         if not condition:
@@ -133,49 +171,20 @@ def run_ftkit(
     settings |= {"PLANNED_EPOCHS": 1} if planned_epochs else {}
 
     with Job(situation, folder) as job:
-
-        def start(index: int, kill: dict | None) -> list[Process]:
-            own = settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
-            env = {f"FTKIT_{name}": str(value) for name, value in own.items()}
-            if ranks > 1:
-                env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(1)[0])}
-                env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(ranks))
-            return [
-                job.start(
-                    env | dict.fromkeys(("RANK", "LOCAL_RANK") * (ranks > 1), str(rank)),
-                    ftkit=True,
-                    size=size * ranks,
-                    index=index * ranks + rank,
-                    kill=kill,
-                )
-                for rank in range(ranks)
-            ]
-
+        start = partial(job.start_replica, settings)
         replicas = start(0, kill)
         if late:
             time.sleep(2)  # This delay is the fault. A correct job passes whatever its length.
         replicas += [process for index in range(1, size) for process in start(index, kill)]
         if situation.refused:
-            _require_refusal(job, situation.refused)
+            require_refusal(job, situation.refused)
+            job.require(not any(p.steps() for p in replicas), "the error came only after training had begun")
             return []
         if kill:
-            lost = slice(kill["victim"] + 1 - ranks, kill["victim"] + 1)
-            *others, victim = replicas[lost]
-            del replicas[lost]
-            job.wait(
-                lambda: all(p.child.poll() is not None for p in (*others, victim)),
-                f"the kill {kill}",
-                replicas,
-            )
-            was_killed = victim.child.poll() == -signal.SIGKILL
-            job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [*others, victim])
-            job.require(was_killed and victim.steps()[-1] == kill["step"], f"the kill {kill} did not happen")
+            lost = job.await_kill(replicas, kill)
             if situation.rejoins:
-                replicas[lost.start : lost.start] = start(kill["victim"] // ranks, None)
-        job.wait(
-            lambda: all(p.child.poll() is not None for p in replicas), f"the end (kill: {kill})", replicas
-        )
-        job.require(all(p.read(".json") for p in replicas), "a replica exited in the middle of its script")
+                replicas[lost:lost] = start(kill["victim"] // ranks, None)
+        job.await_end(replicas, kill)
         if kill and situation.rejoins:
             # A replica that is killed after a vote may take that step with it, so the job can be one behind.
             steps = replicas[kill["victim"]].steps()
@@ -188,14 +197,14 @@ def run_ftkit(
         return [json.loads(p.read(".json")) for p in replicas]
 
 
-def _require_refusal(job: Job, error: str) -> None:
+def require_refusal(job: Job, error: str) -> None:
+    """Require that each process ends with an error that matches this pattern."""
     job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
     for process in job.processes:
         # The keeper exits with rank 0. A slower rank then misses it, because no launcher stops that rank.
         wanted = rf"^(?:\[rank\d\]: )?[\w.]*{error}|^\[rank[1-9]\]: [\w.]*KeeperError: .*cannot be reached"
         named = re.search(wanted, process.read(".log"), re.MULTILINE)
         job.require(process.child.poll() and named, f"no error matches {error!r}")
-        job.require(not process.steps(), "the error came only after training had begun")
 
 
 def differences(found: dict, expected: dict, tolerance: float) -> dict[str, str]:
@@ -213,7 +222,9 @@ def differences(found: dict, expected: dict, tolerance: float) -> dict[str, str]
     return wrong
 
 
-def compare(situation: Situation, replicas: list[dict], oracle: list[dict]) -> None:
+def compare(
+    situation: Situation, replicas: list[dict], oracle: list[dict], name: str = "plain torch"
+) -> None:
     """Require that each replica has the result of its rank in the oracle.
 
     Under DDP the buffers of rank 1 hold its last batch until the next forward pass overwrites them. Replica 1
@@ -222,8 +233,6 @@ def compare(situation: Situation, replicas: list[dict], oracle: list[dict]) -> N
     assert oracle[0], "the situation returns nothing to compare"
     for index, found in enumerate(replicas):
         own, first = (differences(found, oracle[i], situation.tolerance) for i in (index % len(oracle), 0))
-        wrong = [f"{name} {how}" for name, how in sorted(own.items()) if name in first]
+        wrong = [f"{value} {how}" for value, how in sorted(own.items()) if value in first]
         if wrong:
-            raise AssertionError(
-                f"replica {index} differs from plain torch in {len(wrong)} values: {wrong[:5]}"
-            )
+            raise AssertionError(f"replica {index} differs from {name} in {len(wrong)} values: {wrong[:5]}")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from functools import partial
+from itertools import product
 
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit import DistributedDataParallel, Manager, Optimizer
@@ -88,8 +90,8 @@ class Loop:
     def committed(self):
         return not self.run.ftkit or self.optimizers[-1].committed
 
-    def batch(self, number):
-        rows = torch.arange(number * BATCH, (number + 1) * BATCH).chunk(self.run.size)[self.rank] % len(X)
+    def batch(self, number, rank):
+        rows = torch.arange(number * BATCH, (number + 1) * BATCH).chunk(self.run.size)[rank] % len(X)
         return X[rows], Y[rows]
 
     def begin(self):
@@ -103,8 +105,25 @@ class Loop:
         return self.number
 
     def __iter__(self):
-        while self.number < STEPS:
-            yield self.batch(self.begin())
+        return self.over(self.batch)
+
+    def over(self, load):
+        """Begin each step, and yield what `load` returns for the step's number and a rank."""
+        if self.run.is_planned:
+            for batch in self.planned(load):
+                self.begin()
+                yield batch
+        else:
+            while self.number < STEPS:
+                yield load(self.begin(), self.rank)
+
+    def planned(self, load):
+        """Yield the same batches from a prepared loader, which `planned_batch` needs."""
+        places = [*product(range(STEPS), range(self.run.size))]
+        loader = ftkit.prepare(self.manager, DataLoader(places, collate_fn=lambda found: load(*found[0])))
+        for _ in self.manager.epochs(1):
+            yield from loader
+        self.number = self.manager.current_step()
 
     def step(self, scaler=None, **options):
         for i, optimizer in enumerate(self.optimizers):
@@ -125,14 +144,24 @@ class Loop:
         dist.all_reduce(total)
         return total.item() / self.run.size
 
+    def mean_over(self, batch, number_of):
+        """Average a number over the batches of all ranks, before their passes."""
+        if not self.run.is_planned:
+            return self.mean(number_of(*batch))
+        total = ftkit.PlannedSum(self.manager)
+        for part in ftkit.parts(batch):
+            total.add(number_of(*part))
+        return total.total() / self.run.size
+
     def scaler(self, **options):
         if self.run.ftkit:
             return ftkit.GradScaler(self.manager, "cpu", **options)
         return torch.amp.GradScaler("cpu", **options)
 
     def train(self):
-        for x, y in self:
-            mse(self.model(x), y).backward()
+        for batch in self:
+            for x, y in ftkit.parts(batch):
+                mse(self.model(x), y).backward()
             self.step()
         return self.finish()
 

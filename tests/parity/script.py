@@ -18,6 +18,8 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+CONNECTING_S = 0.5
+"""The pause after each step in which the members may be connecting to a returned replica."""
 _GROUPS: list[dist.ProcessGroup] = []
 
 
@@ -34,6 +36,10 @@ class Run:
     """Names the files of this process."""
     kill: dict | None
     layout: str
+    is_planned: bool = False
+    """Whether the job has `planned_batch`, and trains on while a replica is absent."""
+    follows_advice: bool = False
+    """Whether a script that this setting refuses makes the change that the error advises."""
 
     @property
     def is_sharded(self) -> bool:
@@ -61,6 +67,28 @@ class Run:
             hook(lambda _: self.reached("in_backward", step))
 
 
+def follow_commits(run: Run) -> None:
+    """Record the members of each step. After a step that has lacked one, give the victim time to return."""
+    import ftkit
+
+    create = ftkit.Manager.__init__
+
+    def note(manager: ftkit.Manager) -> None:
+        ranks = len(manager.members()) * manager.settings.group_world_size
+        with Path(f"{run.name}.commits").open("a") as file:
+            print(ranks, file=file)
+        if ranks < run.size:
+            while not Path("back").exists():
+                time.sleep(0.01)
+            time.sleep(CONNECTING_S)
+
+    def create_and_follow(manager: ftkit.Manager, *arguments: object, **settings: object) -> None:
+        create(manager, *arguments, **settings)
+        manager.on_commit(lambda: note(manager))
+
+    ftkit.Manager.__init__ = create_and_follow
+
+
 def flatten(value: object, name: str = "") -> dict[str, dict]:
     """Turn nested results into lists of numbers by name, which the test can read without torch."""
     if isinstance(value, dict):
@@ -84,6 +112,8 @@ def main(order: dict) -> None:
         _GROUPS.append(dist.group.WORLD)
     elif run.is_sharded:
         dist.init_process_group("gloo")
+    if run.is_planned:
+        follow_commits(run)
     function = getattr(importlib.import_module(order["module"]), order["function"])
     register_optimizer_step_post_hook(run.record_rate)
     torch.set_default_dtype(torch.float64)

@@ -45,8 +45,9 @@ def two_optimizers_share_a_scaler_and_a_clipped_norm(run):
     model = mlp()
     loop = Loop(run, model, sgd(model[0].parameters()), torch.optim.RMSprop(model[2].parameters()))
     scaler = loop.scaler(growth_interval=3)
-    for x, y in loop:
-        scaler.scale(mse(loop.model(x), y)).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            scaler.scale(mse(loop.model(x), y)).backward()
         for optimizer in loop.optimizers:
             scaler.unscale_(optimizer)
         clip_grad_norm_(model.parameters(), 0.2)
@@ -60,13 +61,17 @@ def lbfgs_with_a_line_search(run):
     """The ranks of DDP would search by different losses, so one process is the oracle."""
     model = mlp()
     loop = Loop(run, model, torch.optim.LBFGS(model.parameters(), max_iter=2, line_search_fn="strong_wolfe"))
-    for x, y in loop:
+    for batch in loop:
 
-        def closure(x=x, y=y):
+        def closure(batch=batch):
             loop.optimizers[0].zero_grad()
-            loss = mse(loop.model(x), y)
-            loss.backward()
-            return loss
+            total = ftkit.PlannedSum(loop.manager) if run.is_planned else None
+            for x, y in ftkit.parts(batch):
+                loss = mse(loop.model(x), y)
+                loss.backward()
+                if run.is_planned:
+                    total.add(loss)
+            return torch.tensor(total.total() / run.size) if run.is_planned else loss
 
         loop.step(closure=closure)
     return loop.finish()
@@ -76,9 +81,9 @@ def lbfgs_with_a_line_search(run):
 def overflow_on_one_rank_skips_the_update(run):
     loop = Loop(run, mlp())
     scaler = loop.scaler(growth_interval=2)
-    for x, y in loop:
-        factor = float("inf") if (loop.number, loop.rank) == (2, 1) else 1.0
-        scaler.scale(mse(loop.model(x), y) * factor).backward()
+    for batch in loop.over(lambda *place: (*loop.batch(*place), float("inf") if place == (2, 1) else 1.0)):
+        for x, y, factor in ftkit.parts(batch):
+            scaler.scale(mse(loop.model(x), y) * factor).backward()
         loop.step(scaler)
         scaler.update()
     return loop.finish() | {"scale": scaler.get_scale()}
@@ -110,8 +115,9 @@ def exponential_average_of_the_weights(run):
     model = mlp()
     average = swa_utils.AveragedModel(model, multi_avg_fn=swa_utils.get_ema_multi_avg_fn(0.8))
     loop = Loop(run, model, shared={"average": average})
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
         if loop.committed:
             average.update_parameters(model)
@@ -140,10 +146,11 @@ class Change:
 def train_with_change(run, model, optimizer, function):
     change = Change(function)
     loop = Loop(run, model, optimizer, shared={"change": change})
-    for x, y in loop:
+    for batch in loop:
         if loop.number == 2:
             change.make()
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -172,10 +179,11 @@ def parameter_group_added_in_the_middle(run):
 def gradients_from_autograd_grad_are_clipped(run):
     model = mlp()
     loop = Loop(run, model)
-    for x, y in loop:
-        gradients = torch.autograd.grad(mse(loop.model(x), y), [*model.parameters()])
-        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
-            parameter.grad = gradient
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            gradients = torch.autograd.grad(mse(loop.model(x), y), [*model.parameters()])
+            for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+                parameter.grad = gradient
         if run.ftkit:
             ftkit.clip_grad_norm_(loop.manager, model.parameters(), 0.1)
         else:
@@ -189,9 +197,10 @@ def loss_made_only_of_input_gradients_is_clipped(run):
     """A force field is trained on the derivative of its energy with respect to the input."""
     model = mlp()
     loop = Loop(run, model)
-    for x, y in loop:
-        energy = loop.model(x.requires_grad_()).square().sum()
-        mse(torch.autograd.grad(energy, x, create_graph=True)[0], y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            energy = loop.model(x.requires_grad_()).square().sum()
+            mse(torch.autograd.grad(energy, x, create_graph=True)[0], y).backward()
         clip_grad_norm_(model.parameters(), 0.1)
         loop.step()
     return loop.finish()
@@ -200,9 +209,10 @@ def loss_made_only_of_input_gradients_is_clipped(run):
 @situation(kind="ports")
 def loss_normalized_by_an_all_reduced_count(run):
     loop = Loop(run, mlp())
-    for x, y in loop:
-        mask = y > 0
-        ((loop.model(x) - y)[mask].square().sum() / loop.mean(mask.sum())).backward()
+    for batch in loop:
+        count = loop.mean_over(batch, lambda _, y: (y > 0).sum())
+        for x, y in ftkit.parts(batch):
+            ((loop.model(x) - y)[y > 0].square().sum() / count).backward()
         loop.step()
     return loop.finish()
 
@@ -210,12 +220,13 @@ def loss_normalized_by_an_all_reduced_count(run):
 @situation(kind="ports", oracle_size=1)
 def contrastive_loss_over_gathered_rows(run):
     loop = Loop(run, mlp())
-    for x, y in loop:
-        rows = torch.cat([loop.model(x), y], 1)
-        left, right = (ftkit.all_gather(loop.manager, rows, **loop.mesh)[0] if run.ftkit else rows).chunk(
-            2, 1
-        )
-        nn.functional.cross_entropy(left @ right.T, torch.arange(len(left))).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            rows = torch.cat([loop.model(x), y], 1)
+            left, right = (ftkit.all_gather(loop.manager, rows, **loop.mesh)[0] if run.ftkit else rows).chunk(
+                2, 1
+            )
+            nn.functional.cross_entropy(left @ right.T, torch.arange(len(left))).backward()
         loop.step()
     return loop.finish()
 
@@ -225,12 +236,12 @@ def nested_loop_over_a_rollout(run):
     """As in PPO, three steps train on what the policy produced at the start of a round."""
     model, notes = mlp(), Notes(round=-1, old=torch.zeros(2 * BATCH, 4))
     loop = Loop(run, model, shared={"rollout": notes})
-    for _ in loop:
+    for batch in loop.over(lambda _, rank: torch.arange(rank, 2 * BATCH, run.size)):
         if notes["round"] != loop.number // 3:
             notes.update(round=loop.number // 3, old=model(X[: 2 * BATCH]).detach())
-        rows = slice(loop.rank, 2 * BATCH, run.size)
-        ratio = (loop.model(X[rows]) - notes["old"][rows]).exp()
-        (-torch.min(ratio * Y[rows], ratio.clamp(0.9, 1.1) * Y[rows]).mean()).backward()
+        for rows in ftkit.parts(batch):
+            ratio = (loop.model(X[rows]) - notes["old"][rows]).exp()
+            (-torch.min(ratio * Y[rows], ratio.clamp(0.9, 1.1) * Y[rows]).mean()).backward()
         loop.step()
     return loop.finish()
 
@@ -239,9 +250,9 @@ def nested_loop_over_a_rollout(run):
 def script_that_takes_every_replica_for_rank_zero(run):
     rank = dist.get_rank() if run.ftkit and dist.is_initialized() else 0
     loop = Loop(run, mlp())
-    for _ in loop:
-        rows = slice(loop.number * BATCH + rank, (loop.number + 1) * BATCH, 2)
-        mse(loop.model(X[rows]), Y[rows]).backward()
+    for batch in loop.over(lambda number, _: torch.arange(number * BATCH + rank, (number + 1) * BATCH, 2)):
+        for rows in ftkit.parts(batch):
+            mse(loop.model(X[rows]), Y[rows]).backward()
         loop.step()
     return loop.finish()
 
@@ -251,6 +262,8 @@ def iterator_that_starts_again_after_a_restart(run):
     """The script is wrong after a restart, so the test requires a warning instead of equal weights."""
     batches = zip(X[run.index :: run.size].split(2), Y[run.index :: run.size].split(2), strict=True)
     loop = Loop(run, mlp())
+    if run.follows_advice:  # A prepared loader replaces the iterator.
+        return loop.train()
     for _ in loop:
         x, y = next(batches)
         mse(loop.model(x), y).backward()
@@ -288,14 +301,15 @@ def first_step_waits_for_the_expected_replicas(run):
 def sharpness_aware_step_with_a_local_first_pass(run):
     model = mlp()
     loop = Loop(run, model)
-    for x, y in loop:
-        with loop.model.no_sync():
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            with loop.model.no_sync():
+                mse(loop.model(x), y).backward()
+            before = [p.detach().clone() for p in model.parameters()]
+            for parameter in model.parameters():
+                parameter.data.add_(parameter.grad, alpha=0.1)
+            model.zero_grad()
             mse(loop.model(x), y).backward()
-        before = [p.detach().clone() for p in model.parameters()]
-        for parameter in model.parameters():
-            parameter.data.add_(parameter.grad, alpha=0.1)
-        model.zero_grad()
-        mse(loop.model(x), y).backward()
         for parameter, old in zip(model.parameters(), before, strict=True):
             parameter.data.copy_(old)
         loop.step()
@@ -308,8 +322,9 @@ def evaluation_between_steps_drives_a_plateau_schedule(run):
     optimizer = sgd(model.parameters())
     plateau = lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1, threshold=0.5)
     loop = Loop(run, model, optimizer, shared={"plateau": plateau})
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
         if loop.committed:
             with torch.no_grad():
@@ -360,12 +375,13 @@ def prepared_zero_redundancy_optimizer(run):
     else:
         model = nn.parallel.DistributedDataParallel(net)
     for _ in manager.epochs(3) if run.ftkit else range(3):
-        for rows in loader:
+        for batch in loader:
             step = schedule.last_epoch
             run.reached("before_forward", step)
             run.watch_backward(net, step)
             optimizer.zero_grad()
-            mse(model(X[rows]), Y[rows]).backward()
+            for rows in ftkit.parts(batch):
+                mse(model(X[rows]), Y[rows]).backward()
             optimizer.step()
             schedule.step()
             run.reached("after_step", step)

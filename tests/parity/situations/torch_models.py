@@ -7,6 +7,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.utils import parametrizations
 from torch.utils.checkpoint import checkpoint
 
+import ftkit
 from tests.parity.catalog import situation
 from tests.parity.loop import Loop
 from tests.parity.parts import Formula, X, mlp, mse, tokens
@@ -141,13 +142,35 @@ def counter_in_a_buffer_that_is_not_persistent(run):
     return Loop(run, mlp(warm_up)).train()
 
 
+def train_with_an_update_in_forward(run, model, layer, update):
+    """Let the forward pass of a `Formula` begin with `update`, or follow the advice to move that call."""
+    formula = layer.function
+
+    def forward(m, x):
+        update(m)
+        return formula(m, x)
+
+    if not run.follows_advice:
+        layer.function = forward
+        return Loop(run, model).train()
+    update(layer)
+    loop = Loop(run, model)
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
+        loop.step()
+        if loop.committed:
+            update(layer)
+    return loop.finish()
+
+
 @situation(kind="forward")
 def layer_that_clamps_its_weight_in_forward(run):
-    def clamped(m, x):
+    def clamp(m):
         m.layer.weight.data.clamp_(-0.2, 0.2)
-        return m.layer(x)
 
-    return Loop(run, mlp(Formula(clamped, layer=nn.Linear(6, 6)))).train()
+    layer = Formula(lambda m, x: m.layer(x), layer=nn.Linear(6, 6))
+    return train_with_an_update_in_forward(run, mlp(layer), layer, clamp)
 
 
 @situation(kind="forward")
@@ -225,10 +248,11 @@ def sync_batch_norm(run):
 @situation(kind="options")
 def accumulation_under_no_sync(run):
     loop = Loop(run, mlp())
-    for x, y in loop:
-        with loop.model.no_sync():
-            mse(loop.model(x[:1]), y[:1]).backward()
-        mse(loop.model(x[1:]), y[1:]).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            with loop.model.no_sync():
+                mse(loop.model(x[:1]), y[:1]).backward()
+            mse(loop.model(x[1:]), y[1:]).backward()
         loop.step()
     return loop.finish()
 
@@ -251,13 +275,14 @@ def buffer_that_is_none_until_the_first_forward_pass(run):
 
 @situation(kind="forward", moment="in_backward")
 def momentum_encoder_updated_in_forward(run):
-    def forward(m, x):
-        with torch.no_grad():
-            for teacher, student in zip(m.teacher.parameters(), m.student.parameters(), strict=True):
-                teacher.lerp_(student, 0.3)
-        return m.student(x) - 0.5 * m.teacher(x)
+    @torch.no_grad()
+    def follow(m):
+        for teacher, student in zip(m.teacher.parameters(), m.student.parameters(), strict=True):
+            teacher.lerp_(student, 0.3)
 
-    return Loop(run, Formula(forward, student=mlp(), teacher=mlp().requires_grad_(False))).train()
+    parts = {"student": mlp(), "teacher": mlp().requires_grad_(False)}
+    model = Formula(lambda m, x: m.student(x) - 0.5 * m.teacher(x), **parts)
+    return train_with_an_update_in_forward(run, model, model, follow)
 
 
 class Annealed(nn.Module):
@@ -283,8 +308,9 @@ def counter_in_the_extra_state_of_a_module(run):
 def two_backward_passes_and_a_gradient_hook(run):
     loop = Loop(run, mlp())
     loop.module[0].weight.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
-        mse(loop.model(-x), loop.model(x)).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
+            mse(loop.model(-x), loop.model(x)).backward()
         loop.step()
     return loop.finish()

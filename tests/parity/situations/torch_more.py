@@ -15,6 +15,8 @@ from tests.parity.situations.torch_models import codebook
 
 def train_on_global_batches(run, loop, step=None):
     """Train on the same samples in each step, however many replicas are present."""
+    if run.is_planned:  # The setting does that by itself.
+        return loop.train()
     data = torch.utils.data.TensorDataset(X[: STEPS * BATCH], Y[: STEPS * BATCH])
     if run.ftkit:
         loader = ftkit.DataLoader(
@@ -68,9 +70,10 @@ def gradient_with_the_negative_bit_and_a_conjugate_parameter(run):
 
 def train_with_a_late_switch(run, module, passes=1):
     loop = Loop(run, mlp(module))
-    for x, y in loop:
+    for batch in loop:
         module.is_on = loop.number >= 3
-        sum(mse(loop.model(x * (1 + i)), y) for i in range(passes)).backward()
+        for x, y in ftkit.parts(batch):
+            sum(mse(loop.model(x * (1 + i)), y) for i in range(passes)).backward()
         loop.step()
     return loop.finish()
 
@@ -108,8 +111,9 @@ def kill_in_the_step_in_which_a_buffer_first_changes(run):
 def train_with_a_reset_between_steps(run, ranks):
     shift = Formula(lambda m, x: x - m.center, center=torch.zeros(6))
     loop = Loop(run, mlp(shift))
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
         if loop.committed and loop.number == 3 and run.index in ranks:
             shift.center.fill_(x.mean())
@@ -136,10 +140,11 @@ def buffer_that_only_rank_zero_resets_reaches_the_others(run):
 @situation(kind="forward", victim=1, extended=True)
 def batch_norm_and_a_codebook_with_accumulation(run):
     loop = Loop(run, mlp(nn.BatchNorm1d(6), codebook()))
-    for x, y in loop:
-        with loop.model.no_sync():
-            mse(loop.model(x), y).backward()
-        mse(loop.model(y), x).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            with loop.model.no_sync():
+                mse(loop.model(x), y).backward()
+            mse(loop.model(y), x).backward()
         loop.step()
     return loop.finish()
 
@@ -178,13 +183,14 @@ def weights_that_one_late_forward_pass_resets_train_to_the_end(run):
 def global_pruning_twice_that_the_joiner_never_runs(run):
     model = mlp()
     loop = Loop(run, model, torch.optim.Adam(model.parameters(), 0.02))
-    for x, y in loop:
-        if loop.number in (1, 3):
+    for batch in loop:
+        if loop.number in (1, 3) and loop.committed:  # A repeated step must not prune again.
             weights = [(model[0], "weight"), (model[2], "weight")]
             prune.global_unstructured(weights, prune.L1Unstructured, amount=0.2)
         if loop.number == 7:
             prune.remove(model[0], "weight")
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -195,10 +201,11 @@ def unfrozen_layer_gets_a_group_under_a_schedule(run):
     model[0].requires_grad_(False)
     optimizer = torch.optim.AdamW(model[2].parameters(), 0.02)
     loop = Loop(run, model, optimizer, schedulers=[lr_scheduler.ExponentialLR(optimizer, 0.9)])
-    for x, y in loop:
+    for batch in loop:
         if loop.number == 2:
             optimizer.add_param_group({"params": model[0].requires_grad_().parameters(), "lr": 0.005})
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -208,14 +215,15 @@ def head_is_replaced_and_its_group_is_swapped(run):
     model = mlp()
     optimizer = torch.optim.Adam([{"params": model[i].parameters()} for i in (0, 2)], 0.02)
     loop = Loop(run, model, optimizer)
-    for x, y in loop:
+    for batch in loop:
         if loop.number == 2:
             for parameter in optimizer.param_groups.pop()["params"]:
                 del optimizer.state[parameter]
             torch.manual_seed(5)
             model[2] = nn.Sequential(nn.Linear(6, 3), nn.GELU(), nn.Linear(3, 4))
             optimizer.add_param_group({"params": model[2].parameters()})
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -225,11 +233,12 @@ def frozen_layer_leaves_the_optimizer(run):
     model = mlp()
     optimizer = torch.optim.Adam([{"params": model[i].parameters()} for i in (0, 2)], 0.02)
     loop = Loop(run, model, optimizer)
-    for x, y in loop:
+    for batch in loop:
         if loop.number == 2:
             for parameter in optimizer.param_groups.pop(0)["params"]:
                 del optimizer.state[parameter.requires_grad_(False)]
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -238,9 +247,15 @@ def frozen_layer_leaves_the_optimizer(run):
 def each_of_three_optimizers_clips_steps_and_resets_in_turn(run):
     model = mlp(nn.LayerNorm(6))
     loop = Loop(run, model, *(sgd(model[i].parameters()) for i in (0, 1, 3)))
-    while (number := loop.manager.start_step() if run.ftkit else loop.number) < STEPS:
-        x, y = loop.batch(number)
-        mse(loop.model(x), y).backward()
+
+    def batches():
+        while (number := loop.manager.start_step() if run.ftkit else loop.number) < STEPS:
+            yield loop.batch(number, loop.rank)
+
+    for batch in loop.planned(loop.batch) if run.is_planned else batches():
+        number = loop.manager.current_step() if run.ftkit else loop.number
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         for optimizer in loop.optimizers:
             clip_grad_norm_(optimizer.param_groups[0]["params"], 0.1)
             optimizer.step()
@@ -254,8 +269,9 @@ def each_of_three_optimizers_clips_steps_and_resets_in_turn(run):
 def second_optimizer_steps_in_every_other_step(run):
     model = mlp()
     loop = Loop(run, model, sgd(model[0].parameters()), torch.optim.Adam(model[2].parameters(), 0.02))
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         for optimizer in loop.optimizers[: 1 + loop.number % 2]:
             optimizer.step()
         loop.number = loop.manager.current_step() if run.ftkit else loop.number + 1
@@ -268,8 +284,9 @@ def two_wrapped_models_share_a_backward_pass(run):
     optimizers = sgd(encoder.parameters()), torch.optim.Adam(decoder.parameters(), 0.02, eps=1e-3)
     loop = Loop(run, encoder, *optimizers, shared={"decoder": decoder})
     wrapped = loop.wrap(decoder)
-    for x, y in loop:
-        mse(wrapped(loop.model(x)), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(wrapped(loop.model(x)), y).backward()
         loop.step()
     return loop.finish() | {"decoder": tensors_of(decoder)}
 
@@ -279,10 +296,11 @@ def torch_clips_assigned_gradients_before_they_are_averaged(run):
     """DDP never averages such gradients. ftkit does so too late for the clipping, and must say so."""
     model = mlp()
     loop = Loop(run, model)
-    for x, y in loop:
-        gradients = torch.autograd.grad(mse(loop.model(x), y), [*model.parameters()])
-        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
-            parameter.grad = gradient
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            gradients = torch.autograd.grad(mse(loop.model(x), y), [*model.parameters()])
+            for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+                parameter.grad = gradient
         clip_grad_norm_(model.parameters(), 0.1)
         loop.step()
     return {"steps": loop.finish()["steps"]}
@@ -294,8 +312,9 @@ def model_that_returns_its_input_gradient_is_clipped(run):
         return torch.autograd.grad(m.net(x.requires_grad_()).square().sum(), x, create_graph=True)[0]
 
     loop = Loop(run, Formula(forces, net=mlp()))
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         clip_grad_norm_(loop.module.parameters(), 0.1)
         loop.step()
     return loop.finish()
@@ -305,9 +324,10 @@ def model_that_returns_its_input_gradient_is_clipped(run):
 def second_derivative_in_evaluation_mode_is_clipped(run):
     loop = Loop(run, mlp())
     loop.model.eval()
-    for x, y in loop:
-        (first,) = torch.autograd.grad(loop.model(x.requires_grad_()).sum(), x, create_graph=True)
-        mse(torch.autograd.grad(first.sum(), x, create_graph=True)[0], y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            (first,) = torch.autograd.grad(loop.model(x.requires_grad_()).sum(), x, create_graph=True)
+            mse(torch.autograd.grad(first.sum(), x, create_graph=True)[0], y).backward()
         clip_grad_norm_(loop.module.parameters(), 0.01)
         loop.step()
     return loop.finish()
@@ -318,15 +338,16 @@ def inner_step_of_meta_learning_stays_local(run):
     """A task has two samples, and the single process of the oracle has the tasks of all ranks."""
     model = mlp()
     loop = Loop(run, model)
-    for x, y in loop:
-        losses = []
-        for inputs, targets in zip(x.split(2), y.split(2), strict=True):
-            inner = torch.autograd.grad(
-                mse(loop.model(inputs), targets), [*model.parameters()], create_graph=True
-            )
-            adapted = {n: p - 0.1 * g for (n, p), g in zip(model.named_parameters(), inner, strict=True)}
-            losses.append(mse(torch.func.functional_call(model, adapted, -inputs), targets))
-        torch.stack(losses).mean().backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            losses = []
+            for inputs, targets in zip(x.split(2), y.split(2), strict=True):
+                inner = torch.autograd.grad(
+                    mse(loop.model(inputs), targets), [*model.parameters()], create_graph=True
+                )
+                adapted = {n: p - 0.1 * g for (n, p), g in zip(model.named_parameters(), inner, strict=True)}
+                losses.append(mse(torch.func.functional_call(model, adapted, -inputs), targets))
+            torch.stack(losses).mean().backward()
         clip_grad_norm_(model.parameters(), 0.1)
         loop.step()
     return loop.finish()
@@ -335,9 +356,9 @@ def inner_step_of_meta_learning_stays_local(run):
 @situation(kind="ports", never_warns="identical|repeats")
 def few_batches_that_recur_in_every_epoch_cause_no_warning(run):
     loop = Loop(run, mlp())
-    for _ in loop:
-        x, y = loop.batch(loop.number % 2)
-        mse(loop.model(x), y).backward()
+    for batch in loop.over(lambda number, rank: loop.batch(number % 2, rank)):
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -345,8 +366,9 @@ def few_batches_that_recur_in_every_epoch_cause_no_warning(run):
 @situation(kind="ports", never_warns="identical|repeats", extended=True)
 def equal_inputs_with_different_targets_cause_no_warning(run):
     loop = Loop(run, mlp())
-    for _, y in loop:
-        mse(loop.model(X[: len(y)]), y).backward()
+    for batch in loop:
+        for _, y in ftkit.parts(batch):
+            mse(loop.model(X[: len(y)]), y).backward()
         loop.step()
     return loop.finish()
 
@@ -354,9 +376,9 @@ def equal_inputs_with_different_targets_cause_no_warning(run):
 @situation(kind="ports", replicas=3, oracle_size=3, warns="identical batches", extended=True)
 def two_of_three_replicas_share_a_shard(run):
     loop = Loop(run, mlp())
-    for _ in loop:
-        rows = slice(loop.number * BATCH + loop.rank % 2, (loop.number + 1) * BATCH, 2)
-        mse(loop.model(X[rows]), Y[rows]).backward()
+    for batch in loop.over(lambda number, rank: torch.arange(BATCH)[rank % 2 :: 2] + number * BATCH):
+        for rows in ftkit.parts(batch):
+            mse(loop.model(X[rows]), Y[rows]).backward()
         loop.step()
     return loop.finish()
 
@@ -409,10 +431,11 @@ def buffer_is_registered_late_and_then_changes(run):
 @situation(kind="forward", victim=1, moment="in_backward")
 def target_pass_without_gradients_updates_the_codebook(run):
     loop = Loop(run, mlp(nn.BatchNorm1d(6), codebook()))
-    for x, y in loop:
-        with torch.no_grad():
-            target = loop.model(y)
-        mse(loop.model(x), target + y).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            with torch.no_grad():
+                target = loop.model(y)
+            mse(loop.model(x), target + y).backward()
         loop.step()
     return loop.finish()
 
@@ -421,9 +444,10 @@ def target_pass_without_gradients_updates_the_codebook(run):
 def queue_is_filled_after_the_backward_pass(run):
     queue = Formula(lambda m, x: x - m.rows.mean(0), rows=torch.zeros(4, 6))
     loop = Loop(run, mlp(queue))
-    for x, y in loop:
-        mse(loop.model(x), y).backward()
-        queue.rows[loop.number % 4] = x.mean()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
+            queue.rows[loop.number % 4] = x.mean()
         loop.step()
     return loop.finish()
 
@@ -433,13 +457,14 @@ def embedding_grows_in_place_with_its_optimizer_state(run):
     model = Formula(lambda m, x: m.embed(tokens(x)).mean(1) + m.embed.weight[-1], embed=nn.Embedding(10, 4))
     optimizer = torch.optim.Adam(model.parameters(), 0.02)
     loop = Loop(run, model, optimizer)
-    for x, y in loop:
+    for batch in loop:
         if loop.number == 2:
             old = model.embed.weight
             model.embed.weight = new = nn.Parameter(torch.cat([old.detach(), torch.ones(2, 4)]))
             del optimizer.state[old]
             optimizer.param_groups[0]["params"] = [new]
-        mse(loop.model(x), y).backward()
+        for x, y in ftkit.parts(batch):
+            mse(loop.model(x), y).backward()
         loop.step()
     return loop.finish()
 
@@ -449,7 +474,8 @@ def loss_weight_outside_the_model_has_its_own_optimizer(run):
     model, weight = mlp(), nn.ParameterList([torch.zeros(())])
     optimizers = sgd(model.parameters()), torch.optim.Adam(weight.parameters(), 0.1)
     loop = Loop(run, model, *optimizers, shared={"weight": weight})
-    for x, y in loop:
-        (mse(loop.model(x), y) * weight[0].neg().exp() + weight[0]).backward()
+    for batch in loop:
+        for x, y in ftkit.parts(batch):
+            (mse(loop.model(x), y) * weight[0].neg().exp() + weight[0]).backward()
         loop.step()
     return loop.finish() | {"weight": weight[0]}

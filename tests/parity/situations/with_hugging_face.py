@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, Weig
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
+import ftkit
 from ftkit.accelerate import Accelerator
 from ftkit.transformers import FtkitCallback
 from tests.frameworks.layouts_script import use_fsdp2
@@ -293,7 +294,8 @@ def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
             run.reached("before_forward", step)
             run.watch_backward(net, step)
             with accelerator.accumulate(model):
-                accelerator.backward(mse(model(X[batch]), Y[batch]))
+                for part in ftkit.parts(batch):
+                    accelerator.backward(mse(model(X[part]), Y[part]))
                 if clip and accelerator.sync_gradients:
                     accelerator.clip_grad_norm_(model.parameters(), clip)
                 optimizer.step()
@@ -350,7 +352,8 @@ def accelerate_without_a_seed_trains_on_each_sample_once(run):
             step = accelerator.manager.current_step() if run.ftkit else 0
             run.reached("before_forward", step)
             run.watch_backward(net, step)
-            accelerator.backward(model(batch, epoch))
+            for part in ftkit.parts(batch):
+                accelerator.backward(model(part, epoch))
             optimizer.step()
             optimizer.zero_grad()
             run.reached("after_step", step)
@@ -508,10 +511,13 @@ def accelerate_stops_on_a_trigger_after_a_damaged_checkpoint(run):
     for epoch in accelerator.epochs(5) if run.ftkit else range(5):
         for batch in loader:
             run.reached("before_forward", accelerator.manager.current_step() if run.ftkit else 0)
-            accelerator.backward(mse(model(X[batch]), Y[batch]))
+            has_row = False
+            for part in ftkit.parts(batch):
+                accelerator.backward(mse(model(X[part]), Y[part]))
+                has_row |= 13 in part  # only one rank gets this row
             optimizer.step()
             optimizer.zero_grad()
-            if epoch == 2 and 13 in batch:  # only one rank gets this row
+            if epoch == 2 and has_row:
                 accelerator.set_trigger()
             if stops := accelerator.check_trigger():
                 break

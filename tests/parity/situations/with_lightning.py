@@ -11,6 +11,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, WeightedRandomSampler
 
+import ftkit
 from ftkit.lightning import FtkitStrategy, ModelParallelStrategy
 from ftkit.lightning import fabric as for_fabric
 from tests.parity.adversarial import Adversaries
@@ -170,6 +171,8 @@ def batch_sampler_of_the_script(run):
 
 @situation(kind="loaders")
 def stream_that_the_script_has_split(run):
+    if run.follows_advice:
+        return fit(run, Module(), loader_of(run, ftkit.Lanes(lambda lane, lanes: iter(ROWS[lane::lanes]), 2)))
     return fit(run, Module(), loader_of(run, Stream(ROWS[run.index :: run.size])))
 
 
@@ -287,9 +290,10 @@ def restart_from_a_checkpoint_of_the_current_step(run):
 @situation(kind="optimizers", step=10, moment="between_optimizers")
 def two_manual_optimizers_after_one_backward_pass(run):
     class Manual(Module):
-        def training_step(self, rows):
+        def training_step(self, batch):
             self.zero_grad()
-            self.manual_backward(super().training_step(rows))
+            for rows in ftkit.parts(batch):
+                self.manual_backward(super().training_step(rows))
             for optimizer in self.optimizers():
                 optimizer.step()
 
@@ -346,12 +350,13 @@ def fabric_fit(run, loader, clip=None):
         model, optimizer, schedule = fabric.setup(net, optimizer, scheduler=schedule)
     loader = fabric.setup_dataloaders(loader)
     for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
-        for rows in loader:
+        for batch in loader:
             optimizer.zero_grad()
             step = fabric.strategy.manager.current_step() if run.ftkit else schedule.last_epoch
             run.reached("before_forward", step)
             run.watch_backward(net, step)
-            fabric.backward(mse(model(X[rows]), Y[rows]))
+            for rows in ftkit.parts(batch):
+                fabric.backward(mse(model(X[rows]), Y[rows]))
             if clip:
                 fabric.clip_gradients(model, optimizer, max_norm=clip)
             optimizer.step()
@@ -403,13 +408,13 @@ def batch_norm_with_validation_inside_the_epoch(run):
 @situation(kind="optimizers", step=10, moment="between_optimizers")
 def generator_and_discriminator_take_turns(run):
     class Adversarial(Module):
-        def training_step(self, rows):
+        def training_step(self, batch):
             for optimizer, sign in zip(self.optimizers(), (1, -1), strict=True):
                 with self.toggled_optimizer(optimizer):
                     optimizer.zero_grad()
-                    self.manual_backward(
-                        sign * (self.critic(self.net(X[rows])) - self.critic(Y[rows])).mean()
-                    )
+                    for rows in ftkit.parts(batch):
+                        gap = self.critic(self.net(X[rows])) - self.critic(Y[rows])
+                        self.manual_backward(sign * gap.mean())
                     optimizer.step()
 
     module = Adversarial(optimizers=lambda m: [sgd(m.net.parameters()), sgd(m.critic.parameters())])
@@ -500,11 +505,12 @@ def shorter_of_two_loaders_is_cycled(run):
 @situation(kind="optimizers", step=3, moment="in_backward")
 def manual_optimizers_alternate_by_batch_index(run):
     class Alternating(Module):
-        def training_step(self, rows, index):
+        def training_step(self, batch, index):
             optimizer = self.optimizers()[index % 2]
             with optimizer.toggle_model():
                 optimizer.zero_grad()
-                self.manual_backward(super().training_step(rows))
+                for rows in ftkit.parts(batch):
+                    self.manual_backward(super().training_step(rows))
                 optimizer.step()
 
     module = Alternating(optimizers=lambda m: [sgd(m.net[2].parameters()), sgd(m.net[0].parameters())])
@@ -541,13 +547,14 @@ def fit_adversaries(run):
     """Train a GAN as Lightning's tutorial does. The kill in `in_backward` hits the second backward pass."""
 
     class Adversarial(Module):
-        def training_step(self, rows):
+        def training_step(self, batch):
             losses = (self.net.generator_loss, self.net.critic_loss)
             for optimizer, schedule, loss in zip(
                 self.optimizers(), self.lr_schedulers(), losses, strict=True
             ):
                 self.toggle_optimizer(optimizer)
-                self.manual_backward(loss(rows))
+                for rows in ftkit.parts(batch):
+                    self.manual_backward(loss(rows))
                 optimizer.step()
                 optimizer.zero_grad()
                 schedule.step()
@@ -576,9 +583,9 @@ def fabric_gan_loses_a_replica_in_the_second_update(run):
     both.critic, optimizers[1], _ = fabric.setup(both.critic, optimizers[1], scheduler=schedules[1])
     loader = fabric.setup_dataloaders(loader_of(run, shuffle=True))
     for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
-        for rows in loader:
-            both.train_on(run, rows, fabric.backward, optimizers, schedules)
-            fabric.all_reduce(X[rows].mean())  # as a script does in order to log its loss
+        for batch in loader:
+            both.train_on(run, batch, fabric.backward, optimizers, schedules)
+            fabric.all_reduce(X.mean())  # as a script does in order to log its loss
     return {"generator": both.generator.state_dict(), "critic": both.critic.state_dict()}
 
 
@@ -594,15 +601,16 @@ def fabric_metrics_cover_all_replicas(run):
         for metric in (training, seen, tested):
             metric.reset()
         model.train()
-        for rows in loader:
+        for batch in loader:
             step = fabric.strategy.manager.current_step() if run.ftkit else 0
             run.reached("before_forward", step)
             run.watch_backward(net, step)
             optimizer.zero_grad()
-            output = model(X[rows])
-            training.update(output.detach(), Y[rows])
-            seen(len(rows))
-            fabric.backward(mse(output, Y[rows]))
+            for rows in ftkit.parts(batch):
+                output = model(X[rows])
+                training.update(output.detach(), Y[rows])
+                seen(len(rows))
+                fabric.backward(mse(output, Y[rows]))
             optimizer.step()
         model.eval()
         for rows in validation:
@@ -623,11 +631,12 @@ def fabric_heals_a_moving_teacher_after_a_damaged_checkpoint(run):
         fabric.load(damaged, {"model": model, "optimizer": optimizer})
     damaged.write_bytes(b"PK half a file")
     for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
-        for rows in loader:
+        for batch in loader:
             step = fabric.strategy.manager.current_step() if run.ftkit else 0
             run.reached("before_forward", step)
             optimizer.zero_grad()
-            fabric.backward(mse(model(X[rows]), Y[rows] + teacher(X[rows]) / 2))
+            for rows in ftkit.parts(batch):
+                fabric.backward(mse(model(X[rows]), Y[rows] + teacher(X[rows]) / 2))
             optimizer.step()
             if not run.ftkit or fabric.strategy.manager.current_step() > step:
                 for average, weight in zip(teacher.parameters(), net.parameters(), strict=True):
@@ -647,7 +656,9 @@ def writer_dies_at_the_end_of_an_epoch_before_the_validation(run):
 def survivor_finishes_every_epoch_alone(run):
     """A step has fewer samples after the kill, so only the set of samples of each epoch is compared."""
     module = Counting()
-    module.training_step = lambda rows: module.net(rows, module.current_epoch) * len(module.all_gather(rows))
+    if not run.is_planned:  # Each sample must weigh the same, however many replicas share its step.
+        step = module.training_step
+        module.training_step = lambda rows: step(rows) * len(module.all_gather(rows))
     found = fit(run, module, loader_of(run, shuffle=True))
     return {"epochs": found["epochs"], "counts": found["net.counts"]}
 
@@ -664,7 +675,11 @@ class ShuffledShard(torch.utils.data.IterableDataset):
 
 @situation(kind="loaders", step=6, moment="in_backward", victim=0)
 def shuffled_stream_that_the_script_has_split(run):
-    return fit(run, Module(), loader_of(run, ShuffledShard(run)))
+    def open_lane(lane, lanes):
+        return iter((torch.randperm(32 // lanes) * lanes + lane).tolist())
+
+    stream = ftkit.Lanes(open_lane, 2) if run.follows_advice else ShuffledShard(run)
+    return fit(run, Module(), loader_of(run, stream))
 
 
 class Decaying(Module):

@@ -7,6 +7,7 @@ import torch
 import transformers
 from torch.utils.data import DataLoader
 
+import ftkit
 from tests.parity.catalog import situation
 from tests.parity.parts import BATCH, X, Y, mlp, mse, sgd, tensors_of
 from tests.parity.situations.with_hugging_face import (
@@ -78,15 +79,16 @@ def accelerate_with_a_teacher_a_registered_ema_and_gathers(run):
     teacher = accelerator.prepare_model(teacher, evaluation_mode=True)
     accelerator.register_for_checkpointing(ema)
     for _ in accelerator.epochs(2) if run.ftkit else range(2):
-        for batch in loader:
+        for item in loader:
             step = accelerator.manager.current_step() if run.ftkit else 0
             run.reached("before_forward", step)
-            with torch.no_grad():
-                ragged = accelerator.pad_across_processes(Y[batch][: 1 + accelerator.process_index])
-                shift = accelerator.gather(ragged).mean() + accelerator.reduce(Y[batch].max(), "max") / 10
-                names = accelerator.gather_for_metrics([str(int(row)) for row in batch])
-            target = Y[batch] + teacher(X[batch]) / 2 - shift + sum(map(int, names)) / 1000
-            accelerator.backward(mse(model(X[batch]), target))
+            for batch in ftkit.parts(item):
+                with torch.no_grad():
+                    ragged = accelerator.pad_across_processes(Y[batch][: 1 + accelerator.process_index])
+                    shift = accelerator.gather(ragged).mean() + accelerator.reduce(Y[batch].max(), "max") / 10
+                    names = accelerator.gather_for_metrics([str(int(row)) for row in batch])
+                target = Y[batch] + teacher(X[batch]) / 2 - shift + sum(map(int, names)) / 1000
+                accelerator.backward(mse(model(X[batch]), target))
             optimizer.step()
             optimizer.zero_grad()
             if not run.ftkit or accelerator.manager.current_step() > step:

@@ -1,0 +1,92 @@
+"""Run a situation with `planned_batch`, in a job that trains on while a replica is absent."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from dataclasses import replace
+from pathlib import Path
+
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.settings import EtcdSettings
+from tests.parity.catalog import Situation
+from tests.parity.harness import Job, Process, require_refusal
+
+EARLY_STEP = 3
+"""The step of the kill, unless the situation names one. An absence and a join must fit into eight steps."""
+EARLIER = {
+    "lottery_ticket_pruning_with_different_seeds": 6,
+    "rejoin_in_the_batchnorm_epoch_of_weight_averaging": 8,
+    "weights_that_one_late_forward_pass_resets_train_to_the_end": 3,
+}
+"""The steps of the kill in those situations whose own step leaves no time for both."""
+
+
+def _settings(situation: Situation, etcd: str) -> dict:
+    settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
+    settings |= {"PLANNED_BATCH": 1, "EXPECTED_REPLICAS": situation.replicas, "DIGEST_EVERY": 2}
+    # The survivors pause until the victim asks for a quorum, so they could not serve a copy before that.
+    return settings | {"REHEARSE": 0, "COPY_AHEAD": 0}
+
+
+def _start_all(job: Job, settings: dict, kill: dict | None) -> list[Process]:
+    indices = range(settings["EXPECTED_REPLICAS"])
+    return [process for index in indices for process in job.start_replica(settings, index, kill)]
+
+
+def _commits(process: Process) -> list[int]:
+    """Return the number of ranks in each step that a process has committed."""
+    return [int(line) for line in process.read(".commits").split()]
+
+
+def run_undisturbed(situation: Situation, folder: Path, etcd: str) -> list[dict]:
+    """Return the result of each rank in a job that has all its replicas in every step."""
+    with Job(situation, folder) as job:
+        (folder / "back").touch()
+        ranks = _start_all(job, _settings(situation, etcd), None)
+        job.await_end(ranks, None)
+        job.require({size for p in ranks for size in _commits(p)} == {len(ranks)}, "a replica was absent")
+        return [json.loads(p.read(".json")) for p in ranks]
+
+
+def run_with_absence(situation: Situation, folder: Path, etcd: str) -> list[dict]:
+    """Return the result of each rank, after a kill, a step without the victim, and its return."""
+    settings = _settings(situation, etcd)
+    step = EARLY_STEP if situation.step == Situation.step else situation.step
+    kill = replace(situation, step=EARLIER.get(situation.name, step)).kill()
+    with Job(situation, folder) as job:
+        ranks = _start_all(job, settings, kill)
+        size = len(ranks)
+        lost = job.await_kill(ranks, kill)
+        job.wait(lambda: min(_commits(ranks[0]), default=size) < size, "a step without the victim", ranks)
+        if situation.rejoins:
+            ranks[lost:lost] = _restart(job, settings, lost // situation.ranks, ranks)
+        (folder / "back").touch()
+        job.await_end(ranks, kill)
+        job.require(_commits(ranks[lost]) or not situation.rejoins, "the victim has not trained again")
+        return [json.loads(p.read(".json")) for p in ranks]
+
+
+def _restart(job: Job, settings: dict, index: int, survivors: list[Process]) -> list[Process]:
+    """Start a replica again, and wait until it has asked for a quorum."""
+    key = JobKeys(settings["JOB"]).ticket_of(f"trainer-{index}")
+    with Etcd(EtcdSettings(endpoints=(settings["ETCD"],))) as etcd:
+        _, before = etcd.list(key)
+        ranks = job.start_replica(settings, index, None)
+
+        def has_asked() -> bool:
+            ticket = etcd.get(key)
+            return ticket is not None and ticket.mod_revision > before
+
+        job.wait(has_asked, "the victim's return", [*survivors, *ranks])
+    return ranks
+
+
+def run_to_refusal(situation: Situation, folder: Path, etcd: str, error: str) -> None:
+    """Require that each rank ends with this error, before the job has committed a step."""
+    with Job(situation, folder) as job:
+        (folder / "back").touch()
+        ranks = _start_all(job, _settings(situation, etcd), None)
+        require_refusal(job, error)
+        job.require(not any(map(_commits, ranks)), "the error came only after the first step")
