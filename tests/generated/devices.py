@@ -17,8 +17,8 @@ from tests.generated.judge import Verdict
 from tests.generated.pairs import Pair, pairs_of
 from tests.generated.spec import FRONTS, Fault, Spec
 
-OPTIONS = dict.fromkeys(("pin_memory", "autocast", "fused"), (True,))
-_PER_FRONT = [(name, True) for name in (*OPTIONS, "scaler")] + [("layout", "shards")]
+OPTIONS = {"pin_memory": (True,)}
+_PER_FRONT = [(name, True) for name in (*OPTIONS, "autocast", "fused", "scaler")] + [("layout", "shards")]
 PAIRS = [
     tuple(sorted(pair))
     for pair in (

@@ -37,7 +37,13 @@ def _expected(spec: Spec) -> list[str]:
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
         "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
-        "they also compute the batches of the others": spec.faults and spec.has_parts,
+        "of the passes are idle": spec.has_parts and (spec.faults or spec.plan == "uneven"),
+        "keeps the planned batch of its checkpoint": restarts
+        and spec.resumes_on == "fewer"
+        and spec.plan == "replicas",
+        "s in torch.compile": spec.compiles != "none",
+        # A process that has made only a few steps may have compiled in two of them.
+        "does not fit into a preemption notice": spec.compiles != "none" and spec.notices,
         "is not divided into lanes": spec.divides_stream,
         "because each replica reads its own data": spec.faults and spec.divides_stream,
         "has no length, so ftkit cannot hold a scheduler": spec.faults and has_open_schedule,

@@ -16,12 +16,14 @@ LOADERS = ("shuffle", "sampler", "stateful", *STREAMS, "ftkit", "none")
 _ON = (True,)
 GUIDES: dict[str, dict[str, tuple]] = {
     "first-script.md lightning.md transformers.md": {"front": FRONTS},
+    "first-script.md": {"compiles": ("model", "layer"), "stops_gc": _ON},
     "data.md": {
         "loader": LOADERS,
         "divides": _ON,
         "uneven": _ON,
         "drop_last": _ON,
         "workers": (1,),
+        "persistent_workers": _ON,
         "accumulate": (2,),
         "seeding": ("common", "none", "rank"),
     },
@@ -35,6 +37,10 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "scheduler": ("step", "epoch", "plateau", "count", "index"),
         "clips": _ON,
         "scaler": _ON,
+        "autocast": _ON,
+        "fused": _ON,
+        "keeps_gradients": _ON,
+        "per_token": _ON,
     },
     "porting.md": {
         "has_values": _ON,
@@ -46,7 +52,12 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "validates": _ON,
         "stops_early": _ON,
     },
-    "options.md": {"buffers": ("batchnorm", "counter"), "gradient_hook": _ON, "update_hook": _ON},
+    "options.md": {
+        "buffers": ("batchnorm", "counter"),
+        "gradient_hook": _ON,
+        "update_hook": _ON,
+        "recomputes": ("non-reentrant", "reentrant"),
+    },
     "changing-models.md": {"freezes": _ON},
     "sharding.md": {"layout": ("copies", "shards")},
     "local-training.md": {"local": ("DiLoCo", "LocalSGD")},
@@ -84,9 +95,12 @@ def completed(row: Row) -> Row:
         row = SIMPLEST | {"layout": "copies", "total loss": True} | own
     if "stops_early" in row or row.get("scheduler") == "plateau" or row.get("logger") == "best":
         row["validates"] = True
+    if "persistent_workers" in row:
+        row["workers"] = 1
     if "notices" in row and row["fault"] != "sigterm":
         row["preemption"] = True
-    if "snapshots" in row or (row.keys() & {"own_resume", "checkpoint_every"} and "preemption" not in row):
+    needs_restart = row.keys() & {"own_resume", "checkpoint_every", "resumes_on"}
+    if "snapshots" in row or (needs_restart and "preemption" not in row):
         row["total loss"] = True
     if row.keys() & {"total loss", "preemption"} and not row.keys() & {"snapshots", "own_resume"}:
         row["checkpoint_every"] = 3
@@ -101,10 +115,11 @@ def spec_of(row: Row) -> Spec:
     replicas = 1 if row.keys() & ONE_GROUP else 2
     kinds = [row["fault"]] * (replicas > 1) + [kind for kind in FURTHER_FAULTS if kind in row]
     steps = _STEPS_PER_EPOCH + len(kinds) * (2 if "local" in row else "stops_early" in row)
+    planned = Spec(replicas=replicas, plan=row.get("plan", "replicas")).planned_replicas
     return Spec(
         **{name: value for name, value in row.items() if name in _FIELDS},
         replicas=replicas,
-        samples=replicas * ranks * BATCH * steps * row.get("accumulate", 1) + 5 * ("uneven" in row),
+        samples=planned * ranks * BATCH * steps * row.get("accumulate", 1) + 5 * ("uneven" in row),
         epochs=4 + len(kinds) // 2,
         values=VALUES * ("has_values" in row),
         hooks=tuple(kind for kind in ("gradient", "update") if f"{kind}_hook" in row),
@@ -119,7 +134,10 @@ def spec_of(row: Row) -> Spec:
 def timed(spec: Spec, dice: random.Random) -> Spec:
     """Choose the order, the places and the victims of the faults. No job is lost before it has saved."""
     faults, step = [], 2
-    for fault in dice.sample(spec.faults, len(spec.faults)):
+    order = dice.sample(spec.faults, len(spec.faults))
+    if spec.resumes_on != "same":
+        order.sort(key=lambda fault: fault == spec.faults[-1])
+    for fault in order:
         step = max(step + dice.randint(1, 3), (spec.steps_per_epoch + 1) * fault.hits_all)
         delay = dice.randrange(30 if spec.front in OWN_LOOP else 15)
         faults.append(Fault(fault.kind, step, delay, dice.randrange(spec.replicas), dice.choice((1, 2, 3))))

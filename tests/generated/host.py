@@ -14,6 +14,7 @@ import signal
 import sys
 import time
 import traceback
+import types
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch._dynamo.utils import counters
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -37,7 +39,8 @@ class Host:
     def __init__(self, order: dict) -> None:
         self.order = order
         self.spec = Spec(**order["spec"] | {"faults": [Fault(**fault) for fault in order["spec"]["faults"]]})
-        self.script: dict = {"__name__": "__main__"}
+        self._module = types.ModuleType("__main__")
+        self.script: dict = vars(self._module)
         """The script's global variables."""
         self.batches: list[list[int]] = []
         """The samples whose gradients the model holds."""
@@ -53,10 +56,14 @@ class Host:
             seed(self.order["seed"])
         torch.set_default_dtype(torch.float64)
         path = str(Path(self.order["script"]).resolve())
+        if self.spec.compiles != "none":  # The compiler finds a function's globals by their module's name.
+            self.script["__file__"] = path
+            sys.modules["host"] = sys.modules["__main__"]
+            sys.modules["__main__"] = self._module
         exec(compile(Path(path).read_text(), path, "exec", dont_inherit=True), self.script)
         found = {name: self.script.get(name, {}) for name in ("ema", "stats", "own", "smoothing", "scaler")}
         found["net"] = {name: self.part_of(value) for name, value in self.script["net"].state_dict().items()}
-        self.note("end", values=dict(_flatten(found, "")))
+        self.note("end", values=dict(_flatten(found, "")), graphs=counters["aot_autograd"]["ok"])
 
     def part_of(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return what this rank holds of a tensor in the ported script."""
@@ -70,8 +77,12 @@ class Host:
 
     def _after_forward(self, module: torch.nn.Module, inputs: tuple, output: torch.Tensor) -> None:
         if module is getattr(self.script.get("net"), "first", None) and output.requires_grad:
-            rows = torch.cdist(inputs[0].cpu(), self.script["features"]).argmin(1).tolist()
-            output.register_hook(lambda gradient: self.on_backward(rows, is_filler=not gradient.any()))
+            self._watch(inputs[0], output)
+
+    @torch.compiler.disable
+    def _watch(self, samples: torch.Tensor, output: torch.Tensor) -> None:
+        rows = torch.cdist(samples.cpu(), self.script["features"]).argmin(1).tolist()
+        output.register_hook(lambda gradient: self.on_backward(rows, is_filler=not gradient.any()))
 
     def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
         gradient = self.script["net"].first.weight.grad
@@ -155,6 +166,7 @@ class Replica(Host):
     def __init__(self, order: dict) -> None:
         super().__init__(order)
         self._faults = self.spec.faults
+        self._size = self.spec.replicas_after(order["after"])
         self._armed: int | None = None
         """The number of the fault that this process is about to suffer."""
         self._delay = self._steps_alone = self._done = 0
@@ -212,6 +224,7 @@ class Replica(Host):
         for frame, _ in traceback.walk_stack(sys._getframe()):
             frame.f_trace = self._trace(frame, "call", None)
 
+    @torch.compiler.disable
     def _trace(self, frame, event: str, _: object) -> Callable | None:
         if frame.f_globals is not self.script:
             return None
@@ -257,7 +270,7 @@ class Replica(Host):
         number = len([*Path().glob("struck-*")])
         if self.spec.snapshots:  # A snapshot must be able to finish between two faults.
             time.sleep(0.04)
-        if len(members) < self.spec.replicas:
+        if len(members) < self._size:
             self._await_victim(number - 1)
         elif self.spec.notices and number and not Path(f"back-{number - 1}").exists():
             time.sleep(0.25)  # The job must outlast the notice.

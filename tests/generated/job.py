@@ -32,6 +32,8 @@ _OWN = (
     "tests.generated.host",
     "torchdata.stateful_dataloader",
     "torch.distributed.checkpoint.state_dict",
+    "torch._dynamo.backends.debugging",
+    "torch._inductor.compile_fx",
     "ftkit.local.local_sgd",
     "ftkit.runtime.checkpoints.checkpointer",
     "fsspec.implementations.local",
@@ -189,7 +191,8 @@ class Job(_Processes):
     `back-n` when it has restarted the victim, which writes `ready-n` when it is about to join.
     """
 
-    def run(self, etcd: str) -> None:
+    def run(self, etcd: str, world: int = 0) -> None:
+        """Run to the end. `world` is a `planned_world_size` in place of the spec's."""
         spec = self.spec
         self._settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "generated"}
         self._settings |= {"EXPECTED_REPLICAS": spec.replicas, **JOINS[spec.join]}
@@ -204,7 +207,9 @@ class Job(_Processes):
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "CHECKPOINT_EVERY": spec.checkpoint_every}
         if spec.snapshots:
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "SNAPSHOT_INTERVAL": 0.02}
-        if spec.planned_batch:
+        if world or spec.plan != "replicas":
+            self._settings["PLANNED_WORLD_SIZE"] = world or spec.world
+        elif spec.planned_batch:
             self._settings["PLANNED_BATCH"] = 1
         if spec.notices:
             self._settings["SIGTERM_NOTICE"] = EXIT_S + 1
@@ -302,13 +307,18 @@ class Job(_Processes):
             # After the last step, a script has no handler any more, or its framework exits with 143.
             self._check_exits(index for index in victims if not self._has_heeded_sigterm(index))
         # The victim's host is replaced, unless no other host would have a snapshot.
-        if fault.kind == "total loss" and self.spec.replicas > 1:
+        if fault.kind == "total loss" and min(self.spec.replicas, self.spec.replicas_after(number)) > 1:
             shutil.rmtree(self.folder / f"snapshots-{fault.victim}", ignore_errors=True)
         self._wait_until_due(number, others)
         if fault.kind == "freeze":
             for process in ranks:
                 process.send(signal.SIGCONT)
             (self.folder / f"ready-{number}").touch()
+        elif (size := self.spec.replicas_after(number)) != self.spec.replicas:
+            self._settings |= dict.fromkeys(
+                self._settings.keys() & {"EXPECTED_REPLICAS", "MIN_REPLICAS"}, size
+            )
+            self._replicas = {index: self._start(index, after=number) for index in range(size)}
         else:
             self._replicas |= {index: self._start(index, after=number) for index in victims}
         (self.folder / f"back-{number}").touch()

@@ -5,7 +5,8 @@ script. Otherwise that script replays the batches that the job has committed, so
 when a replica returned. A replica's absence becomes a step in which two ranks have the same batch. The
 replayed batches are then checked by themselves: for example, an epoch must hold each sample once.
 
-With `planned_batch`, the oracle is simply the same job without its faults.
+With `planned_batch`, the oracle is simply the same job without its faults. If its plan is larger than its
+replicas, the oracle also has another number of replicas.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Ver
         try:
             job.run(etcd)
             _check_drift(job)
+            _check_compiler(job)
             if spec.planned_batch:
                 _compare_with_undisturbed(job, folder / "undisturbed", etcd)
             elif spec.local == "none":
@@ -94,7 +96,7 @@ def _survived(job: Job) -> tuple[str, ...]:
         (note["time"], process.order["after"])
         for process in job.processes
         for note in process.notes("commit") + process.notes("merge")
-        if len(note["members"]) == job.spec.replicas
+        if len(note["members"]) == job.spec.replicas_after(process.order["after"])
     ]
     found = []
     for note in (note for process in job.processes for note in process.notes("fault")):
@@ -129,6 +131,14 @@ def _check_drift(job: Job) -> None:
     for process in job.processes:
         drift = re.search(r"(held another state than|diverged from) .*", process.log())
         _require(not drift, f"drift: a replica {drift and drift[0][:120]}")
+
+
+def _check_compiler(job: Job) -> None:
+    """Require that a script which compiles has not silently run without the compiler."""
+    for process in job.processes if job.spec.compiles != "none" else ():
+        has_trained = process.notes("commit") or process.notes("step")
+        for end in process.notes("end") if has_trained else ():
+            _require(end["graphs"], f"compiler: {process.order['name']} has compiled nothing")
 
 
 def _check_alarms(job: Job) -> None:
@@ -173,10 +183,14 @@ def _compare(job: Job, folder: Path) -> None:
 
 
 def _compare_with_undisturbed(job: Job, folder: Path, etcd: str) -> None:
-    with Job(replace(job.spec, faults=()), folder, (job.folder / "train.py").read_text()) as calm:
-        calm.run(etcd)
+    spec = replace(job.spec, faults=(), plan="replicas", resumes_on="same")
+    # All planned replicas show that the plan is what `planned_batch` trains, but one replica is cheaper.
+    is_alone = job.spec.plan != "replicas" and job.spec.world > 3
+    spec = replace(spec, replicas=1 if is_alone else job.spec.planned_replicas)
+    with Job(spec, folder, (job.folder / "train.py").read_text()) as calm:
+        calm.run(etcd, job.spec.world * is_alone)
     sizes = {len(note["members"]) for process in calm.processes for note in process.notes("commit")}
-    _require(sizes == {job.spec.replicas}, f"oracle: the undisturbed run has had {sizes} replicas")
+    _require(sizes == {spec.replicas}, f"oracle: the undisturbed run has had {sizes} replicas")
     _check_ends(job, calm.processes, PLANNED_TOLERANCE)
     _check_log(job, folder)
 

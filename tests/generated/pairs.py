@@ -76,9 +76,11 @@ def _surroundings(pair: Pair) -> Iterator[Row]:
     """Yield the pair with each choice of the features that another feature may need."""
     fronts = [value for name, value in pair if name == "front"] or FRONTS
     loaders = [value for name, value in pair if name == "loader"] or LOADERS
+    needed = {"plan": "multiple"} if "resumes_on" in dict(pair) else {}
+    needed |= {"optimizer": "adamw"} if pair == (("fused", True), ("layout", "shards")) else {}
     for more in ((), ("planned_epochs",), ("waits",), ("drop_last",), ("planned_epochs", "waits")):
         for front, loader in product(fronts, loaders):
-            yield {"front": front, "loader": loader, **dict.fromkeys(more, True), **dict(pair)}
+            yield {"front": front, "loader": loader, **needed, **dict.fromkeys(more, True), **dict(pair)}
 
 
 @cache
@@ -95,6 +97,11 @@ def reason_against(pair: Pair, **fixed: object) -> str:
     reasons = [_reasons_against(row | fixed, wanted) for row in _surroundings(pair)]
     counts = Counter(reason for some in reasons for reason in some)
     return max(min(reasons, key=len), key=counts.get)
+
+
+def starts(pair: Pair, **fixed: object) -> Iterator[Row]:
+    """Yield the simplest rows that have this pair and the `fixed` features."""
+    return (row | fixed for row in _surroundings(pair) if not _reasons_against(row | fixed))
 
 
 def array(seed: int = 0) -> list[Spec]:
@@ -119,9 +126,9 @@ def cover(pairs: list[Pair], seed: int) -> list[Spec]:
 
 def grown(pair: Pair, wanted: set[Pair], dice: random.Random, dimensions=DIMENSIONS, **fixed: object) -> Row:
     """Return a row with this pair, in which each other dimension adds as many wanted pairs as it can."""
-    starts = [row | fixed for row in _surroundings(pair)]
-    dice.shuffle(starts)
-    row = SIMPLEST | next(row for row in starts if not _reasons_against(row))
+    firsts = [row | fixed for row in _surroundings(pair) if row.keys() <= {*dimensions, *dict(pair)}]
+    dice.shuffle(firsts)
+    row = SIMPLEST | next(row for row in firsts if not _reasons_against(row))
     free = [name for name in dimensions if name not in dict(pair) | fixed]
     if pair in _OF_ONE_GROUP:
         wanted = wanted & _OF_ONE_GROUP

@@ -1,7 +1,8 @@
 """Pair `planned_batch` with every feature, in scripts with dropout and augmentation.
 
-The features with code of their own in an adapter are also paired with each front end. The oracle of such a
-script is its own undisturbed run.
+The features with code of their own in an adapter are also paired with each front end. Each feature also
+runs with plans above the number of replicas, and those that a checkpoint concerns resume on another number.
+The oracle of such a script is its own undisturbed run.
 """
 
 from __future__ import annotations
@@ -12,36 +13,62 @@ from functools import cache
 from itertools import combinations, product
 
 from tests.generated import pairs
-from tests.generated.features import DIMENSIONS, LOADERS, Row, name_of, row_of, spec_of, timed
+from tests.generated.features import DIMENSIONS, LOADERS, ONE_GROUP, Row, name_of, row_of, spec_of, timed
 from tests.generated.judge import Verdict
 from tests.generated.pairs import Pair
 from tests.generated.spec import BATCH, FRONTS, Spec
 
 _FIXED = {"planned_batch": True}
+_WITHOUT_ABSENCE = {"waits", *ONE_GROUP}
+SIZES = {"plan": ("replicas", "multiple", "uneven"), "resumes_on": ("fewer", "more")}
+_DIMENSIONS = DIMENSIONS | SIZES
+_WITH_ABSENCE = {name: values for name, values in _DIMENSIONS.items() if name not in _WITHOUT_ABSENCE}
 _PER_FRONT = (
     "loader",
     "layout",
     "accumulate",
     "scaler",
+    "autocast",
+    "compiles",
+    "recomputes",
+    "per_token",
     "second_optimizer",
     "workers",
     "waits",
     "total loss",
 )
+_PER_RESUME = ("front", "loader", "layout", "workers", "accumulate", "scheduler", "buffers", "scales_rate")
+_PER_RESUME += ("snapshots", "own_resume", "total loss", "preemption", "waits")
+_PLANS, _RESUMES = ([(name, value) for value in values] for name, values in SIZES.items())
 PAIRS = [
     tuple(sorted(pair))
     for pair in (
-        *product(_FIXED.items(), pairs.FEATURES),
+        *product(_PLANS[:1], pairs.FEATURES),
+        *product(_PLANS[1:], [one for one in pairs.FEATURES if one[0] not in ONE_GROUP]),
+        *product(_RESUMES, [*_PLANS, *(one for one in pairs.FEATURES if one[0] in _PER_RESUME)]),
         *product(
             [("front", name) for name in FRONTS], [one for one in pairs.FEATURES if one[0] in _PER_FRONT]
         ),
         *product([("loader", name) for name in LOADERS], [("workers", 1), ("accumulate", 2)]),
     )
 ]
+_FILLERS = [pair for pair in pairs.PAIRS if "compiles" not in dict(pair)]
+"""The compiler takes seconds in each process, so only the scripts that need it get it."""
 
 
 def pairs_of(row: Row) -> set[Pair]:
-    return set(combinations(sorted((row | _FIXED).items()), 2))
+    """Return the pairs that a row tests. A job that lacks no replica is no evidence for other features."""
+    found = set(combinations(sorted(({"plan": "replicas"} | row).items()), 2))
+    without_absence = row.keys() & _WITHOUT_ABSENCE
+    return {pair for pair in found if not without_absence or _needs_all_replicas(pair)}
+
+
+@cache
+def _needs_all_replicas(pair: Pair) -> bool:
+    """Return whether each script with this pair waits for an absent replica, or has only one."""
+    if dict(pair).keys() & _WITHOUT_ABSENCE:
+        return True
+    return all("waits" in row for row in pairs.starts(pair, **_FIXED))
 
 
 @cache
@@ -60,16 +87,24 @@ def cover(wanted: list[Pair], seed: int) -> list[Spec]:
     dice, specs = random.Random(seed), []
     while wanted:
         # Other pairs keep the later scripts from being plain.
-        more = {*wanted, *dice.sample(pairs.PAIRS, len(pairs.PAIRS) // 16)}
-        rows = [pairs.grown(dice.choice(wanted), more, dice, DIMENSIONS, **_FIXED) for _ in range(6)]
+        more = {*wanted, *dice.sample(_FILLERS, len(_FILLERS) // 16)}
+        rows = [_grown(dice.choice(wanted), more, dice) for _ in range(6)]
         row = max(rows, key=lambda row: len(pairs_of(row) & set(wanted)))
         wanted = [pair for pair in wanted if pair not in pairs_of(row)]
         spec = spec_of(row)
         if spec.ranks == 1 and dice.random() < 0.5:
             uneven = spec.samples % (spec.world * BATCH)
-            spec = replace(spec, replicas=3, samples=(spec.samples - uneven) // 2 * 3 + uneven)
+            whole = (spec.samples - uneven) // spec.world
+            spec = replace(spec, replicas=3)
+            spec = replace(spec, samples=whole * spec.world + uneven)
         specs.append(timed(spec, dice))
     return specs
+
+
+def _grown(pair: Pair, wanted: set[Pair], dice: random.Random) -> Row:
+    if _needs_all_replicas(pair):
+        return pairs.grown(pair, wanted, dice, _DIMENSIONS, **_FIXED)
+    return pairs.grown(pair, wanted, dice, _WITH_ABSENCE, **_FIXED)
 
 
 def missing(verdicts: dict[Spec, Verdict]) -> list[Pair]:
@@ -77,7 +112,8 @@ def missing(verdicts: dict[Spec, Verdict]) -> list[Pair]:
     done = set(inexpressible())
     for spec, verdict in verdicts.items():
         if spec.planned_batch and pairs.covered_by(spec, verdict):
-            done |= pairs_of(row_of(replace(spec, snapshots=verdict.loaded_snapshot)))
+            sizes = {name: getattr(spec, name) for name in SIZES}
+            done |= pairs_of(row_of(replace(spec, snapshots=verdict.loaded_snapshot)) | sizes)
     return [pair for pair in PAIRS if pair not in done]
 
 

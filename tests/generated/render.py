@@ -41,6 +41,7 @@ def _render(spec: Spec, **form: bool) -> str:
     template = _TEMPLATES.get_template(f"{name if spec.local == 'none' else 'local'}.py.jinja")
     form |= {"is_stream": spec.loader in STREAMS, "has_second": spec.second_optimizer != "none"}
     form["is_sharded"] = spec.shards and form["ported"]  # The oracle of a sharded model is DDP.
+    form["compiled"] = spec.compiles if form["ported"] else "none"  # The backend does not change a result.
     form["on_gpu"] = spec.device == "cuda"
     form["backend"] = "nccl" if form["on_gpu"] else "gloo"
     # A framework's setting would also cast the weights of a sharded model.

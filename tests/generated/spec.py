@@ -65,6 +65,7 @@ class Spec:
     samples: int = 32
     drop_last: bool = False
     workers: int = 0
+    persistent_workers: bool = False
     renews_loader: bool = False
     """Whether the head of each epoch prepares a new loader, as a curriculum does."""
     epochs: int = 3
@@ -75,7 +76,20 @@ class Spec:
     """Also "adamw", or "rounding", which draws random numbers in its update."""
     second_optimizer: str = "none"
     """The last layer's own optimizer steps "together" with the first, or in "turns" after its own pass."""
+    fused: bool = False
+    keeps_gradients: bool = False
+    """Whether `zero_grad` fills the gradients with zeros, as a script for CUDA graphs must."""
     scaler: bool = False
+    autocast: bool = False
+    """Whether the last layer computes in bfloat16. Its weights stay in float64."""
+    compiles: str = "none"
+    """The port compiles the "model" or its last "layer", with a backend that traces the backward pass."""
+    recomputes: str = "none"
+    """The model's second half has "reentrant" or "non-reentrant" activation checkpointing."""
+    per_token: bool = False
+    """Whether the loss is divided by the tokens of all ranks, of which the batches have different numbers."""
+    stops_gc: bool = False
+    """Whether the script turns Python's garbage collector off, so that its ranks do not pause in turn."""
     scheduler: str = "none"
     """Also per "step", per "epoch", on a "plateau", or a rate set by hand from the "count" or the "index".
     In local training, ftkit steps it per "step", or the script does at an iteration's "head" or "tail"."""
@@ -101,6 +115,10 @@ class Spec:
     planned_epochs: bool = False
     planned_batch: bool = False
     """Whether the job has that setting. The script then also has dropout, and augments its samples."""
+    plan: str = "replicas"
+    """With `planned_world_size`, the plan is a "multiple" of the replicas, or an "uneven" one above them."""
+    resumes_on: str = "same"
+    """The last fault ends all replicas, and the job then has one replica "fewer" or "more"."""
     augments: bool = False
     """Whether the model adds noise to its inputs. No oracle can repeat that noise."""
     noisy: bool = False
@@ -139,16 +157,25 @@ class Spec:
     checks_gradients: bool = False
     transport: str = "http"
     device: str = "cpu"
-    """With "cuda", each rank has a GPU of its own, and the script may have the next three features."""
+    """With "cuda", each rank has a GPU of its own, and the script may pin its batches."""
     pin_memory: bool = False
-    autocast: bool = False
-    """Whether the last layer computes in bfloat16. Its weights stay in float64."""
-    fused: bool = False
     faults: tuple[Fault, ...] = ()
 
     @property
+    def planned_replicas(self) -> int:
+        return {"replicas": self.replicas, "multiple": 2 * self.replicas, "uneven": 2 * self.replicas - 1}[
+            self.plan
+        ]
+
+    @property
     def world(self) -> int:
-        return self.replicas * self.ranks
+        """The planned number of ranks."""
+        return self.planned_replicas * self.ranks
+
+    def replicas_after(self, fault: int) -> int:
+        """Return the number of replicas after the fault with this number, or at the start for -1."""
+        is_last = 0 <= fault == len(self.faults) - 1
+        return self.replicas + is_last * {"same": 0, "fewer": -1, "more": 1}[self.resumes_on]
 
     @property
     def batches(self) -> int:
@@ -179,7 +206,8 @@ class Spec:
     @property
     def has_parts(self) -> bool:
         """Whether a rank may have to run an absent one's batches."""
-        return self.planned_batch and self.replicas > 1 and not self.waits
+        has_other_size = (self.plan, self.resumes_on) != ("replicas", "same")
+        return self.planned_batch and self.replicas > 1 and (has_other_size or not self.waits)
 
     @property
     def divides_stream(self) -> bool:
@@ -301,7 +329,26 @@ def objections(spec: Spec) -> list[str]:
         and spec.device == "cuda"
         and spec.front in ("accelerate", "trainer")
         and (has_two or spec.shards),
-        "this feature needs a GPU": spec.device == "cpu" and (spec.pin_memory or spec.autocast or spec.fused),
+        "this feature needs a GPU": spec.device == "cpu" and spec.pin_memory,
+        "the template for a loss per token is a loop over epochs, or Trainer's": spec.per_token
+        and (is_local or spec.front == "lightning" or spec.loader in ("none", "ftkit")),
+        "the oracle would count the tokens of a rank that has run out of lanes": spec.per_token
+        and spec.loader == "lanes"
+        and not spec.planned_batch,
+        "Lightning and Fabric cannot clip for a fused optimizer under mixed precision": spec.fused
+        and spec.clips
+        and spec.front in ("fabric", "lightning")
+        and (spec.scaler or spec.autocast),
+        "torch's fused SGD cannot step a sharded model": spec.fused
+        and spec.shards
+        and spec.optimizer != "adamw",
+        "only a loader with workers can keep them": spec.persistent_workers and not spec.workers,
+        "the framework or the template drops the gradients": spec.keeps_gradients
+        and (not has_loop or is_local),
+        "DDP cannot find unused parameters around a reentrant checkpoint": spec.recomputes == "reentrant"
+        and ("freeze" in spec.head or spec.front == "trainer"),
+        "FSDP2 needs checkpoints that are not reentrant": spec.recomputes == "reentrant" and spec.shards,
+        "the template for local training does not wrap its model": is_local and spec.compiles == "model",
         "a framework has one precision": spec.autocast and spec.scaler and spec.front != "plain",
         "only a loader pins its batches": spec.pin_memory and spec.loader == "none",
         "bfloat16 would amplify the rounding of the global parameters": spec.autocast and is_local,
@@ -387,15 +434,24 @@ def _against_local_options(spec: Spec) -> dict[str, object]:
 
 def _against_planned_batch(spec: Spec) -> dict[str, object]:
     """Return the reasons that concern `planned_batch`, each with whether it applies."""
-    is_manual = spec.front == "lightning" and spec.second_optimizer != "none"
+    is_resized = spec.resumes_on != "same"
     has_own_order = spec.seeding == "none" or spec.loader in ("generator", "counting stream")
     return {
+        "the template for another number of machines has a planned batch and several replicas": (
+            (is_resized or spec.plan != "replicas") and not (spec.planned_batch and spec.replicas > 1)
+        ),
+        "a resume needs a last fault that ends all replicas": is_resized
+        and not (spec.faults and spec.faults[-1].hits_all),
+        "replicas beyond the plan would be spares": (spec.plan, spec.resumes_on) == ("replicas", "more"),
+        "the script's own checkpoint lacks the plan": is_resized
+        and spec.plan == "replicas"
+        and spec.own_resume,
         "planned_batch refuses this": spec.planned_batch
         and (
             spec.local != "none"
             or spec.loader in ("ftkit", "none")
             or (spec.divides_stream and spec.replicas > 1)
-            or (is_manual and spec.has_parts)
+            or (spec.persistent_workers and spec.loader in UNDECLARED)
         ),
         "the script's own checkpoint lacks the job's seed or the loader's": spec.planned_batch
         and (spec.front, spec.own_resume) == ("plain", True)

@@ -31,8 +31,17 @@ def test_the_seeds_vary_every_field_and_mostly_keep_the_default_settings():
         "own_resume",
         "notices",
     }
-    of_pairs |= {"checks_gradients", "transport", "divides", "per_rank", "planned_batch"}
+    of_pairs |= {
+        "checks_gradients",
+        "transport",
+        "divides",
+        "per_rank",
+        "planned_batch",
+        "plan",
+        "resumes_on",
+    }
     of_pairs |= {"device", "pin_memory", "autocast", "fused"}
+    of_pairs |= {"compiles", "recomputes", "keeps_gradients", "persistent_workers", "stops_gc", "per_token"}
     of_pairs |= {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
     of_pairs |= {"state", "counts_first"}
     assert fixed - of_pairs == {"augments", "noisy"}, "only the ports for the check have these"

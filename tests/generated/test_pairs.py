@@ -77,8 +77,8 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
     fixed = {field.name for field in fields(Spec) if len({getattr(spec, field.name) for spec in array}) == 1}
     of_local_pairs = {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
     of_local_pairs |= {"state", "counts_first"}
-    of_devices = {"device", "pin_memory", "autocast", "fused"}
-    assert fixed - of_local_pairs - of_devices == {"augments", "noisy", "planned_batch"}
+    of_devices = {"device", "pin_memory"}
+    assert fixed - of_local_pairs - of_devices == {"augments", "noisy", "planned_batch", "plan", "resumes_on"}
     for spec in array:
         assert not objection(spec)
         compile(render.port(spec), "port", "exec")
