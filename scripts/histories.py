@@ -1,7 +1,8 @@
 """Search histories of submissions for experiments that mix, or that train nothing and succeed.
 
 python scripts/histories.py                         # all histories, on the decision functions
-python scripts/histories.py --sample 20 --seed 1    # four known histories and 20 others, with processes
+python scripts/histories.py --declared              # the same for scripts that pass `config`
+python scripts/histories.py --sample 20 --seed 1    # the known histories and 20 others, with processes
 python scripts/histories.py --sample 0 --python OLD/.venv/bin/python    # with another release
 """
 
@@ -24,8 +25,12 @@ def main() -> int:
     parser.add_argument("--sample", type=int, help="play this many random histories with real processes")
     parser.add_argument("--seed", type=int, default=0, help="the seed of the sample")
     parser.add_argument("--python", default=sys.executable, help="the Python whose ftkit the processes use")
+    parser.add_argument("--declared", action="store_true", help="let the scripts declare their experiments")
     args = parser.parse_args()
-    chosen = histories() if args.sample is None else [*KNOWN.values(), *sample(args.seed, args.sample)]
+    chosen = histories(declares=args.declared)
+    if args.sample is not None:
+        known = [one for one in KNOWN.values() if one.first.declares == args.declared]
+        chosen = [*known, *sample(args.seed, args.sample, declares=args.declared)]
     num_played = num_wrong = 0
     for history in chosen:
         if args.sample is None:

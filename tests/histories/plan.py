@@ -20,6 +20,8 @@ class Submission(NamedTuple):
     argument: int = 0
     variable: int = 0
     rate: int = 0
+    declares: bool = False
+    """Whether the script passes `config`. Its `argument` then comes from a file that no argument names."""
 
     @property
     def experiment(self):
@@ -46,6 +48,8 @@ class Process:
     index: int = 0
     is_restart: bool = False
     prunes: bool = False
+    is_alone: bool = False
+    """Whether no other process runs when this one starts."""
     host: str = ""
     has_trained: bool = False
     found: set = field(default_factory=set)
@@ -72,8 +76,19 @@ class Process:
 
     def arguments(self):
         """Return the script's arguments. Its rate comes from elsewhere, so only the optimizer shows it."""
-        # The flag's name resembles that of a secret.
-        return ["--data-key", str(self.submission.argument), *["--prune"] * self.prunes]
+        prunes = ["--prune"] * self.prunes
+        if self.submission.declares:
+            return [
+                "--declare",
+                *(f"--{name}={value}" for name, value in self.incidentals().items()),
+                *prunes,
+            ]
+        return ["--data-key", str(self.submission.argument), *prunes]  # The name resembles a secret's.
+
+    def incidentals(self):
+        """Return the arguments that differ from start to start, although they change nothing."""
+        found = {"run_name": f"{self.host}-12:00", "log_dir": f"/scratch/{self.host}", "hub_token": self.host}
+        return found | ({"resume": "last"} if self.is_restart or self.number > 1 else {})
 
 
 PRUNED = 8
@@ -90,20 +105,26 @@ KNOWN = {
     "standalone": History(Submission("standalone"), "live", Submission("standalone", variable=1)),
 }
 """One history for each way in which ftkit 0.7.0 has failed."""
+_DECLARED = Submission("standalone", directory="x", declares=True)
+KNOWN |= {
+    "declared chain": History(_DECLARED, "crashed", _DECLARED),
+    "declared edit": History(_DECLARED, "crashed", _DECLARED._replace(argument=1)),
+    "declared trials": History(_DECLARED, "pruned", _DECLARED._replace(directory=""), "first"),
+}
 
 
-def histories():
+def histories(*, declares=False):
     """Yield all histories, up to a renaming of the values."""
     firsts = itertools.product(LAUNCHERS, ("", "a"), ("", "1"), ("", "x"))
     seconds = itertools.product(LAUNCHERS, ("", "a", "b"), ("", "1", "2"), ("", "x", "y"), *[(0, 1)] * 3)
     for first, fate, second in itertools.product(firsts, FATES, seconds):
         for repeats in ("",) if fate in ("queued", "crashed") else ("", "first", "second"):
-            yield History(Submission(*first), fate, Submission(*second), repeats)
+            yield History(Submission(*first, declares=declares), fate, Submission(*second, declares), repeats)
 
 
-def sample(seed, count):
+def sample(seed, count, *, declares=False):
     """Return some histories whose submissions can meet, because they share a job's name or a directory."""
-    return random.Random(seed).sample([one for one in histories() if _can_meet(one)], count)
+    return random.Random(seed).sample([one for one in histories(declares=declares) if _can_meet(one)], count)
 
 
 def _can_meet(history):
@@ -128,13 +149,15 @@ def play(history, world):
         world.kill(victim)
     elif history.fate != "live":
         world.finish()
-    start(history.second, 2, index=victim.index)
+    start(history.second, 2, index=victim.index, is_alone=history.fate not in ("live", "queued"))
     if history.fate in ("queued", "crashed"):
         start(history.first, 1, index=victim.index, is_restart=True)
     world.finish()
     if history.repeats:
         is_first = history.repeats == "first"
-        start(history.first if is_first else history.second, 3, prunes=is_first and victim.prunes)
+        start(
+            history.first if is_first else history.second, 3, prunes=is_first and victim.prunes, is_alone=True
+        )
         world.finish()
     return processes
 
@@ -148,6 +171,8 @@ def violations(processes):
             (f"has silently trained the model of {sorted(one.found)}", _has_mixed(one, trained)),
             ("has trained nothing, and has exited with 0", _has_failed_silently(one, trained)),
             ("is a replica of the first submission, but was refused", _was_wronged(one, trained)),
+            ("has resumed another experiment in spite of its config", _has_resumed_other(one, trained)),
+            ("is a right restart, but was warned or refused", _was_doubted(one, processes[:position])),
             (f"has exited with {one.code}", one.code not in (0, 2, None)),
         ):
             found += [f"process {position} {why}"] * holds
@@ -155,8 +180,10 @@ def violations(processes):
 
 
 def _has_mixed(one, trained):
-    """A common run id declares two commands to be one experiment. A warning covers what follows from it."""
-    is_excused = any(other.is_warned or _are_declared(one, other) for other in trained)
+    """Without `config`, a common run id vouches for two commands. A warning covers what follows from it."""
+    is_excused = any(
+        other.is_warned or (_share_run(one, other) and not one.submission.declares) for other in trained
+    )
     return (
         one.has_trained
         and bool(one.found - {one.submission.experiment})
@@ -164,9 +191,26 @@ def _has_mixed(one, trained):
     )
 
 
+def _has_resumed_other(one, trained):
+    """A warning is not enough. Only a model that a warned join has mixed before is beyond help."""
+    is_other = bool(one.found - {one.submission.experiment})
+    return one.submission.declares and one.is_alone and is_other and not any(t.is_warned for t in trained)
+
+
+def _was_doubted(one, earlier):
+    """A start is right if all that has trained so far came from the same command.
+
+    A second command may still find its name in use, or may be kept from its twin by `--standalone`.
+    """
+    trained = [other for other in earlier if other.has_trained]
+    is_right = all((other.submission, other.prunes) == (one.submission, one.prunes) for other in trained)
+    has_rival = not one.is_alone and any(other.number != one.number for other in trained)
+    return one.submission.declares and is_right and (one.is_warned or (one.code == 2 and not has_rival))
+
+
 def _has_failed_silently(one, trained):
     has_twin = any(other.submission.experiment == one.submission.experiment for other in trained)
-    is_late = (one.is_warned or one.has_waited) and any(_are_declared(one, other) for other in trained)
+    is_late = (one.is_warned or one.has_waited) and any(_share_run(one, other) for other in trained)
     return one.code == 0 and not (one.has_trained or has_twin or is_late)
 
 
@@ -181,5 +225,5 @@ def _was_wronged(one, trained):
     return one.code == 2 and one.number == 1 and (waits or not is_replaced)
 
 
-def _are_declared(one, other):
+def _share_run(one, other):
     return one.number != other.number and one.submission.run_id == other.submission.run_id != ""

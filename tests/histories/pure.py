@@ -17,13 +17,16 @@ from ftkit.core import experiment as rule
 from ftkit.core.experiment import Relation
 from ftkit.core.model import Finished
 from ftkit.runtime.experiment import own_experiment
+from ftkit.runtime.state.declaration import declare
+from ftkit.runtime.state.trainings import Training
 from tests.histories.plan import PRUNED
 
 SCRIPT = str(Path(__file__).with_name("train.py"))
+EXCLUDED = ("run_name", "log_dir", "resume")
 
 
 @cache
-def _identity(variables, arguments, host):
+def _identity(variables, arguments, host, config):
     """Return the identity of a trainer with these variables, apart from its launcher's start time."""
     with (
         mock.patch.dict(os.environ, dict(variables), clear=True),
@@ -31,7 +34,18 @@ def _identity(variables, arguments, host):
         mock.patch("socket.gethostname", return_value=host),
     ):
         settings = Settings.resolve(None, bind="127.0.0.1")
-        return own_experiment(settings, [], SimpleNamespace(index=0, trial=""))
+        declaration = config and declare(dict(config), EXCLUDED)
+        return own_experiment(settings, [], Training(settings, declaration))
+
+
+def _own(process, variables, experiment):
+    """Return the identity of a process's first training. As in `train.py`, the config lacks the rate."""
+    config = None
+    if process.submission.declares:
+        config = tuple(
+            (process.incidentals() | {"task": experiment % 4, "is_pruned": experiment == PRUNED}).items()
+        )
+    return _identity(tuple(variables.items()), tuple(process.arguments()), process.host, config)
 
 
 def _launched(process):
@@ -69,7 +83,8 @@ class PureWorld:
 
     def start(self, process):
         one, variables, now = process.submission, _launched(process), next(self._clock)
-        own = _identity(tuple(variables.items()), tuple(process.arguments()), process.host)
+        own = _own(process, variables, PRUNED if process.prunes else one.experiment)
+        later = _own(process, variables, one.experiment)
         own = replace(own, options={"lr": str(one.rate)}, launch="" if one.launcher == "hand" else str(now))
         timed = {"launch": "FTKIT_LAUNCH_TIME", "hand": ""}.get(one.launcher, "FTKIT_RUN_TIME")
         variables[timed] = str(now)
@@ -81,7 +96,7 @@ class PureWorld:
                 return
             self.kill(process)
             process.has_trained, process.found, job.saved_to = False, set(), ""
-            own, run = replace(own, training=1), replace(run, training=1)
+            own, run = replace(own, training=1, config=later.config), replace(run, training=1)
         directory = one.directory and one.directory + "/training-2" * process.prunes
         if not self._enter(process, job, own, run, directory, one.experiment) and process.code is None:
             process.has_waited = True
@@ -119,6 +134,8 @@ class PureWorld:
         if stored.job.name != job.name or stored.job.members:
             return self._exit(process, 2)
         verdict = rule.judge_checkpoint(own, stored.identity)
+        if verdict.relation is Relation.OTHER:
+            return self._exit(process, 2)
         process.is_warned |= verdict.relation is Relation.UNKNOWN
         job.model = set(stored.model)
         return not stored.is_final or self._exit(process, 0 if verdict.relation is Relation.SAME else 2)

@@ -46,6 +46,7 @@ class _World:
             "launch": ["-m", "ftkit", "launch", "--groups=1", f"--first-index={process.index}", "--"],
         }.get(process.submission.launcher, ["-m", "ftkit", "run", "--"])
         self._file(process, "rate").write_text(str(process.submission.rate))
+        self._file(process, "conf").write_text(str(process.submission.argument))
         self._file(process, "steps").touch()
         with self._file(process, "log").open("w") as log:
             child = subprocess.Popen(

@@ -1,6 +1,7 @@
 """No history of submissions lets an experiment train another's model silently, or refuses a right restart."""
 
 import itertools
+import re
 
 import pytest
 
@@ -20,8 +21,17 @@ def wrong(chosen):
 @pytest.mark.parametrize(
     "stride", [211, pytest.param(1, marks=[pytest.mark.extended, pytest.mark.timeout(900)])]
 )
-def test_no_history_goes_wrong_in_the_decisions(stride):
-    assert wrong(itertools.islice(histories(), 0, None, stride)) is None
+@pytest.mark.parametrize("declares", [False, True])
+def test_no_history_goes_wrong_in_the_decisions(stride, declares):
+    assert wrong(itertools.islice(histories(declares=declares), 0, None, stride)) is None
+
+
+@pytest.mark.parametrize(
+    ("differences", "symptom"), [([], "another experiment|silently|trained nothing"), (["a key"], "refused")]
+)
+def test_the_search_finds_a_wrong_comparison_of_declarations(monkeypatch, differences, symptom):
+    monkeypatch.setattr(experiment, "other_keys", lambda ours, theirs: differences)
+    assert re.search(symptom, wrong(itertools.islice(histories(declares=True), 0, None, 211))[1][0])
 
 
 @pytest.mark.parametrize(
@@ -44,11 +54,15 @@ def test_the_search_finds_a_wrong_row_of_the_rule(monkeypatch, tie, relation, sy
     [
         "pruned trial",
         "finished directory",
-        *(pytest.param(one, marks=pytest.mark.extended) for one in ("second array", "standalone", *range(6))),
+        "declared edit",
+        *(
+            pytest.param(one, marks=pytest.mark.extended)
+            for one in ("second array", "standalone", "declared chain", "declared trials", *range(10))
+        ),
     ],
 )
 def test_no_history_goes_wrong_with_real_processes(tmp_path, name):
     with real_world(tmp_path) as world:
-        processes = play(KNOWN.get(name) or sample(name, 1)[0], world)
+        processes = play(KNOWN.get(name) or sample(name, 1, declares=name >= 6)[0], world)
     assert processes[0].has_trained
     assert violations(processes) == []

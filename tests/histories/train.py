@@ -16,8 +16,13 @@ NUM_EXPERIMENTS = 9
 parser = argparse.ArgumentParser()
 parser.add_argument("--data-key", type=int)
 parser.add_argument("--prune", action="store_true")
+parser.add_argument("--declare", action="store_true")
+for name in ("run_name", "log_dir", "resume", "hub_token"):
+    parser.add_argument(f"--{name}", default=argparse.SUPPRESS)
 arguments = parser.parse_args()
 host = socket.gethostname()
+if arguments.declare:
+    arguments.data_key = int(Path(f"{host}.conf").read_text())
 rate = int(Path(f"{host}.rate").read_text())
 
 
@@ -30,7 +35,11 @@ def train(experiment, *, is_pruned=False):
     weights = torch.nn.init.zeros_(model.weight)[0]
     optimizer = torch.optim.SGD(model.parameters(), 1 + rate)
     saving = {"checkpoint_every": 1} if os.environ.get("FTKIT_CHECKPOINT_DIR") else {}
-    with ftkit.Manager(**saving) as manager:
+    declared = {
+        "config": vars(arguments) | {"data_key": None, "task": experiment % 4, "is_pruned": is_pruned},
+        "config_exclude_keys": ["run_name", "log_dir", "resume", "prune"],
+    }
+    with ftkit.Manager(**saving, **(declared if arguments.declare else {})) as manager:
         model, optimizer = ftkit.prepare(manager, model, optimizer)
         for count, _ in enumerate(manager.steps(10**6)):
             found = weights[:-1].nonzero().flatten().tolist()
