@@ -13,7 +13,6 @@ MENU = """
 ```{toctree}
 :caption: Tutorial
 :hidden:
-docs/first-hour
 docs/first-script
 ```
 ```{toctree}

@@ -28,7 +28,7 @@ model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 3))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
 best = {"loss": math.inf}
-manager = ftkit.Manager(state={"best": best}, planned_batch=True)
+manager = ftkit.Manager(state={"best": best}, planned_world_size=2)
 model, optimizer, loader, scheduler = ftkit.prepare(manager, model, optimizer, loader, scheduler)
 
 for epoch in manager.epochs(EPOCHS):

@@ -54,7 +54,7 @@ def split_generated(page: Path) -> tuple[str, str, str]:
 
 COMMON_SETTINGS = (
     *("etcd", "job", "checkpoint_dir", "checkpoint_interval"),
-    *("min_replicas", "expected_replicas", "timeout", "bind"),
+    *("planned_world_size", "min_replicas", "expected_replicas", "timeout", "bind"),
 )
 """The settings that most jobs need, which docs/settings.md lists first."""
 

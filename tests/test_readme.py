@@ -34,7 +34,7 @@ def test_the_readmes_script_trains_in_two_processes(tmp_path, stage, command):
         words, cwd=tmp_path, env=kept, capture_output=True, text=True, check=False, timeout=100
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count("done 50") == 2, ran.stdout
+    assert ran.stdout.count("done 50" if stage == 1 else "done 17") == 2, ran.stdout
 
 
 def test_the_readmes_figures_stand_in_a_table_of_the_benchmarks():

@@ -145,3 +145,17 @@ def test_the_first_script_is_killed_and_resumed(
     again = chaos_job(script, groups=2, job="first")
     again.launch.wait(100)
     assert again.log.read_text().count("resumed at step 300 ") == 2
+
+
+@pytest.mark.slow
+def test_the_script_with_a_loss_per_token_learns(tmp_path: Path) -> None:
+    (script,) = (one for one in snippets("planned-batch.md") if "PlannedSum" in one)
+    losses = [float(line.rpartition(" ")[2]) for line in run_alone(script, tmp_path).splitlines()]
+    assert len(losses) == 64
+    assert 0 < losses[-1] < 0.1 < 2.5 < losses[0]
+
+
+@pytest.mark.slow
+def test_the_gan_learns_the_mean_of_its_data(tmp_path: Path) -> None:
+    (script,) = (one for one in snippets("planned-batch.md") if "softplus" in one)
+    assert float(run_alone(script, tmp_path).split()[-1]) == pytest.approx(1, abs=0.3)
