@@ -15,12 +15,14 @@ from tests.parity.harness import Job, Process, require_refusal
 
 EARLY_STEP = 3
 """The step of the kill, unless the situation names one. An absence and a join must fit into eight steps."""
-EARLIER = {
+OTHER_STEPS = {
     "lottery_ticket_pruning_with_different_seeds": 6,
     "rejoin_in_the_batchnorm_epoch_of_weight_averaging": 8,
     "weights_that_one_late_forward_pass_resets_train_to_the_end": 3,
+    # With any batch, a failed step cannot undo the first change of a large buffer, and ftkit warns of that.
+    "large_buffer_that_is_first_written_late_through_data": 4,
 }
-"""The steps of the kill in those situations whose own step leaves no time for both."""
+"""The steps of the kill in those situations for which neither their own step nor the early one fits."""
 
 
 def _settings(situation: Situation, etcd: str) -> dict:
@@ -54,7 +56,7 @@ def run_with_absence(situation: Situation, folder: Path, etcd: str) -> list[dict
     """Return the result of each rank, after a kill, a step without the victim, and its return."""
     settings = _settings(situation, etcd)
     step = EARLY_STEP if situation.step == Situation.step else situation.step
-    kill = replace(situation, step=EARLIER.get(situation.name, step)).kill()
+    kill = replace(situation, step=OTHER_STEPS.get(situation.name, step)).kill()
     with Job(situation, folder) as job:
         ranks = _start_all(job, settings, kill)
         size = len(ranks)
