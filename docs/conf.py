@@ -68,6 +68,7 @@ docs/settings
 docs/cli
 docs/options
 docs/errors
+docs/details
 docs/api
 docs/upgrading
 SECURITY

@@ -111,7 +111,7 @@ def blocks(text: str) -> str:
     """Return the code blocks of a document, indented or fenced, as lines."""
     fenced = re.findall(r"^```\w*\n(.*?)^```", text, flags=re.S | re.M)
     indented = re.findall(r"^ {4}(\S.*)$", re.sub(r"^```.*?^```", "", text, flags=re.S | re.M), flags=re.M)
-    return "\n".join([*fenced, *indented])
+    return "\n".join([*fenced, *indented]).replace("\\\n", " ")
 
 
 def python_snippets(path: Path) -> list[str]:

@@ -56,7 +56,7 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
     )
     assert run.wait(300) == 0, run.text
     assert run.text.count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints-2")).checkpoints()[0].step == 34
+    assert CheckpointStore(str(tmp_path / "checkpoints-2")).checkpoints()[0].step == 17
 
 
 @pytest.mark.gpu

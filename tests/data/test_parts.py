@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import ftkit
 from ftkit.errors import ConfigError
+from ftkit.runtime.state.seeds import JobSeed
 from tests.algorithms.conftest import replicas
 from tests.support.planned import ROWS, assert_equal, loss_of, network, plain_torch, train
 
@@ -290,6 +291,27 @@ def test_numbers_before_the_parts_get_a_warning_only_if_the_seeds_differ(caplog,
             optimizer.step()
             torch.rand(())  # All ranks should draw the same number here.
     assert caplog.text.count("draws random numbers between its loader") == (differs and draws)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "variants"),
+    [("aaaa", ["", "", "", ""]), ("abcd", ["", "/1", "/2", "/3"]), ("aabb", ["", "", "/2", "/2"])],
+)
+def test_ranks_that_share_a_batch_get_equal_keys_only_if_their_seeds_were_equal(seeds, variants):
+    """Pipeline stages need different dropout, and tensor-parallel ranks the same, also after a restart."""
+    first = JobSeed(0)
+    first.adopt([[one.encode() for one in seeds]], 4)
+    first.settle()
+    restarted = [JobSeed(rank) for rank in range(4)]
+    for seed in restarted:
+        seed.load_state_dict(first.state_dict())
+    assert [seed.variant(4) for seed in restarted] == variants
+
+
+def test_ranks_with_batches_of_their_own_keep_the_keys_of_0_8_0():
+    seed = JobSeed(1)
+    seed.adopt([[b"a", b"b"]], 1)
+    assert seed.variant(1) == ""
 
 
 # -- memory --------------------------------------------------------------------------------------------
