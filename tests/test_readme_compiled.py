@@ -81,7 +81,11 @@ FRONTS = ("plain", "lightning", "trainer")
 
 
 def script_of(front):
-    """Return a whole script around the README's lines."""
+    """Return a whole script around the README's lines. An absence raises a rank's parts from one to two."""
+    return re.sub(r"planned_world_size=\d+", "planned_world_size=2", _with_the_readmes_plan(front))
+
+
+def _with_the_readmes_plan(front):
     if front == "plain":
         source = readme.script(2)
         for old, new in STAGE_2.items():
