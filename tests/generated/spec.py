@@ -342,6 +342,9 @@ def objections(spec: Spec) -> list[str]:
         "torch's fused SGD cannot step a sharded model": spec.fused
         and spec.shards
         and spec.optimizer != "adamw",
+        "a recomputation changes buffers a second time, but only where torch has not compiled it": (
+            spec.compiles == "model" and spec.recomputes != "none" and spec.buffers != "none"
+        ),
         "only a loader with workers can keep them": spec.persistent_workers and not spec.workers,
         "the framework or the template drops the gradients": spec.keeps_gradients
         and (not has_loop or is_local),
