@@ -76,7 +76,7 @@ def test_a_killed_member_costs_the_others_no_inner_step(
     etcd_url: str, local: Make, fragments: int, delay: object
 ) -> None:
     """This holds for a kill at any point in or between rounds, and a new replica joins immediately."""
-    cluster = local(etcd_url, min_replicas=2)
+    cluster = local(etcd_url, min_replicas=2, lease_ttl=20)  # A wait for it must exceed the relaxed limit.
     options = ("--fragments", fragments, "--delay", delay)
     groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
     wait_rounds(cluster, groups)

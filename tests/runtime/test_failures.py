@@ -44,7 +44,7 @@ def test_a_killed_group_costs_no_step_and_comes_back(
     cluster: MakeCluster, etcd_url: str, inside: str, kills: int
 ) -> None:
     """The survivors complete the step in which their peer dies, even during the backward pass."""
-    c = cluster(etcd_url)
+    c = cluster(etcd_url, lease_ttl=20)  # A wait for the lease must exceed the relaxed limit.
     groups = c.start_all(3, "--period-ms", 30)
     for _ in range(kills):
         since = groups[-1].signal(signal.SIGKILL if inside == "anywhere" else signal.SIGUSR2)

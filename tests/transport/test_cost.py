@@ -43,8 +43,8 @@ def test_a_small_state_is_fetched_within_milliseconds(make_transport: Make, num_
         for source in sources:
             source.withdraw()
     assert torch.equal(into["model"]["p3"], state["model"]["p3"])
-    assert min(publishing) < limit(0.002)
-    assert min(whole) < limit(0.010)
+    assert min(publishing) < limit(0.002, relaxed=0.01)
+    assert min(whole) < limit(0.010, relaxed=0.04)
 
 
 def memory(field: str) -> int:

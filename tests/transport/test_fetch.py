@@ -309,20 +309,22 @@ def test_live_memory_is_served_and_not_after_withdraw(make_transport: Make) -> N
         joiner.fetch([source.address], "v", {}, deadline_s=0.3)
 
 
-@pytest.mark.timing
 def test_publishing_takes_no_longer_for_a_large_state(make_transport: Make) -> None:
+    """The test counts CPU time, which a busy machine does not prolong as it does the time on the clock."""
     source = make_transport()
-    small, large = {"a": torch.zeros(1000)}, {"a": torch.zeros(64 << 20)}
-    times = []
-    for state in (small, large):
-        best = 1.0
+    small, large = torch.ones(1000), torch.ones(16 << 20)
+
+    def cpu_s(work: Callable[..., object], *arguments: object) -> float:
+        times = []
         for _ in range(5):
-            begun = time.perf_counter()
-            source.publish("v", state)
-            best = min(best, time.perf_counter() - begun)
+            begun = time.process_time()
+            work(*arguments)
+            times.append(time.process_time() - begun)
             source.withdraw()
-        times.append(best)
-    assert max(times) < limit(0.02)
+        return min(times)
+
+    extra_s = cpu_s(source.publish, "v", {"a": large}) - cpu_s(source.publish, "v", {"a": small})
+    assert extra_s < cpu_s(large.clone) / 4
 
 
 @pytest.mark.slow

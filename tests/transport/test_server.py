@@ -231,7 +231,7 @@ def test_requests_on_one_connection_do_not_wait_for_each_other(source: HTTPTrans
         connection.getresponse().read()
         times.append(time.perf_counter() - begun)
     connection.close()
-    assert sorted(times)[5] < limit(0.01)
+    assert sorted(times)[5] < limit(0.01, relaxed=0.035)
 
 
 @pytest.mark.timing

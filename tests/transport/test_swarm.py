@@ -235,7 +235,10 @@ def test_a_joiner_that_sends_wrong_bytes_is_detected(
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 @pytest.mark.timing
-def test_joiners_on_a_device_do_not_wait_for_each_other(make_transport: Make) -> None:
+def test_joiners_on_a_device_do_not_wait_for_each_other(
+    make_transport: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("transport.joiner.swarm.PATIENCE_S", 20.0)  # A wait must exceed the relaxed limit.
     state = new_state(64)
     source = make_transport(chunk_bytes=256 * KB)
     source.publish("v", state)

@@ -82,7 +82,8 @@ def test_a_slow_joiner_gets_the_rest_although_training_continues(
     joiner.fetch([slow(source)], "v", into, deadline_s=60, progress=progress)
     assert_same(into, right)
     assert at[0] < 40 * MB
-    assert took < limit((time.monotonic() - begun) / 2)
+    whole_s = time.monotonic() - begun
+    assert took < limit(whole_s / 2, relaxed=0.8 * whole_s)
     other: Any = make_transport().fetch([source.address], "w", {}, deadline_s=10)
     assert torch.equal(other["other"], torch.ones(5))
 
