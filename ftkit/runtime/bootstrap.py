@@ -314,6 +314,10 @@ class Bootstrap:
 
     def _join(self, interrupted: Callable[[], bool]) -> Welcome:
         if not self._joined:
+            settings = self._settings
+            if settings.alone and settings.group_rank == 0 and self.training.declaration is not None:
+                # No keeper asks for the experiment, but the checkpoints need it.
+                self.experiment = own_experiment(settings, self._state.optimizers(), self.training)
             self.keeper.connect(self._address or self.keeper.address())
             self._joined = True
         mailbox = self._mailbox

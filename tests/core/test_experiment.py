@@ -137,6 +137,6 @@ def test_only_a_scheduler_s_replacement_waits_for_a_name_that_is_in_use():
 
 
 def test_the_manual_prints_the_rule():
-    page = (Path(__file__).parents[2] / "docs" / "operations.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "sweeps.md").read_text()
     rows = re.findall(r"(?m)\| (same|unknown|other) \| (\w+) \| (\w+) \|$", page)
     assert rows == [tuple(relation.name.lower() for relation in row) for row in RULE.values()]

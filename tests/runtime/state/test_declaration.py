@@ -15,10 +15,11 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
+import ftkit
 from ftkit.config import Settings
 from ftkit.core.declaration import other_keys
 from ftkit.core.experiment import Relation, for_checkpoint, judge_checkpoint, short_hash
-from ftkit.errors import ConfigError
+from ftkit.errors import CheckpointDirInUse, ConfigError
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state.declaration import declare
 from ftkit.runtime.state.trainings import Training
@@ -175,3 +176,23 @@ def test_a_checkpoint_is_neither_trusted_nor_refused_if_only_one_side_declares(j
     verdict = judge_checkpoint(described(job, ours), for_checkpoint(described(job, theirs)))
     assert verdict.relation is Relation.UNKNOWN
     assert "only one of them has a config" in verdict.why
+
+
+@pytest.mark.slow
+def test_a_process_that_trains_alone_resumes_only_its_own_declaration(job, tmp_path):
+    def train(config, steps):
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        trained = []
+        with ftkit.Manager(alone=True, job=job, config=config, checkpoint_dir=tmp_path) as manager:
+            model, optimizer = ftkit.prepare(manager, model, optimizer)
+            for step in manager.steps(steps):
+                optimizer.zero_grad()
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                trained.append(step)
+        return trained
+
+    assert [train({"data": "books"}, steps) for steps in (2, 3)] == [[0, 1], [2]]
+    with pytest.raises(CheckpointDirInUse, match="in the key data"):
+        train({"data": "code"}, 4)
