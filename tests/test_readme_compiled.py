@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import pairwise
 
 import pytest
 import torch
@@ -138,11 +139,14 @@ def test_a_kill_changes_no_weight_and_compiles_nothing_again(front, device, back
     """A compilation in an absence would stop the survivors for minutes."""
     if device == "cuda" and len(gpus()) < 2:
         pytest.skip("needs two GPUs")
-    _, (expected, _) = train(front, device, backend, tmp_path / "undisturbed", kills=False)
+    (calm, _), (expected, _) = train(front, device, backend, tmp_path / "undisturbed", kills=False)
     commits, weights = train(front, device, backend, tmp_path / "killed", kills=True)
     assert sorted(sorted({step["members"] for step in steps}) for steps in commits) == [[1, 2], [2], [2]]
-    for steps in commits:
-        assert 0 < steps[0]["graphs"] == steps[-1]["graphs"]
+    for steps in commits:  # A compiled LightningModule also compiles again without a fault.
+        assert 0 < steps[0]["graphs"] <= steps[-1]["graphs"] <= calm[-1]["graphs"]
+        assert all(
+            step["graphs"] == before["graphs"] for before, step in pairwise(steps) if step["members"] == 1
+        )
     assert len(weights) == 2
     for found in weights:
         torch.testing.assert_close(found, expected)
