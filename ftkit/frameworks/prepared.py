@@ -514,11 +514,10 @@ class PreparedLoader(LoaderProxy):
             yield from self._batches.look()  # An error here would leave the training thread waiting.
             return
         number = self._begin_iteration()
+        passes = passes_of(self._prepared.manager)  # At exit, Python clears the module's names first.
         try:
             found = loops.next_batch(self._source)
-            self._looked_in = (
-                None if script.is_running or not found else passes_of(self._prepared.manager).step
-            )
+            self._looked_in = None if script.is_running or not found else passes.step
             while found:
                 self._num_yielded += 1
                 yield found.pop()
@@ -539,7 +538,7 @@ class PreparedLoader(LoaderProxy):
             raise
         finally:
             self._is_open &= number != self._num_iterations
-            self._has_left_step_open = passes_of(self._prepared.manager).num_begun > 0
+            self._has_left_step_open = passes.num_begun > 0
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""

@@ -268,5 +268,5 @@ def describe_world_size(ranks: int, settings: Settings, groups: int) -> str:
         return ""
     return (
         f"WORLD_SIZE is {ranks}, because it counts only one replica's ranks. If the script sizes its batch "
-        f"or its learning rate by it, use manager.planned_world_size, or {planned} for these flags"
+        "or its learning rate by it, use the planned number of ranks instead (manager.planned_world_size)"
     )

@@ -259,6 +259,8 @@ class Loops(Feature):
             while runs and self._begin_step("steps", lambda: self._driver.current_step() >= number):
                 begun = self._step.passes.step
                 before = self.script.num_commits
+                if not num_idle:
+                    self._step.passes.planned.begin_body(self._driver.current_step())
                 yield self._driver.current_step()
                 self.iterations.keep()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
@@ -286,6 +288,7 @@ class Loops(Feature):
                 iteration = script.begin_iteration(num_done(), num_idle)
                 if not num_idle:
                     self._begin_iteration()
+                    self._step.passes.planned.begin_body(iteration)
                 yield iteration
                 if self._step.started and iteration + 1 == number:  # No later update could commit this step.
                     self._step.passes.skip_gradients()

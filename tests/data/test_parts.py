@@ -293,6 +293,26 @@ def test_numbers_before_the_parts_get_a_warning_only_if_the_seeds_differ(caplog,
     assert caplog.text.count("draws random numbers between its loader") == (differs and draws)
 
 
+@pytest.mark.parametrize("count", ["steps", "iterations"])
+def test_a_repeated_step_draws_the_same_numbers_before_its_loader(count):
+    """A loop over steps may begin with an evaluation on random batches, which decides on the best model."""
+    drawn = []
+    with alone(2) as manager:
+        net = network()
+        optimizer = torch.optim.SGD(net.parameters(), 0.1)
+        model, optimizer, loader = ftkit.prepare(manager, net, optimizer, DataLoader(ROWS, 4))
+        items = iter(loader)
+        for step in manager.steps(4, **({"count": count} if count == "iterations" else {})):
+            drawn.append((step, float(torch.rand(()))))
+            for batch in ftkit.parts(next(items)):
+                loss_of(model, batch).backward()
+            if len(drawn) == 3:
+                manager.report_error(RuntimeError("a fault"), at_once=False)
+            optimizer.step()
+    assert [step for step, _ in drawn] == [0, 1, 2, 2, 3]
+    assert len(set(drawn)) == len({number for _, number in drawn}) == 4
+
+
 @pytest.mark.parametrize(
     ("seeds", "variants"),
     [("aaaa", ["", "", "", ""]), ("abcd", ["", "/1", "/2", "/3"]), ("aabb", ["", "", "/2", "/2"])],

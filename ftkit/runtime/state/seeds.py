@@ -112,6 +112,7 @@ class JobSeed:
     def begin_step(self, key: str, generators: Generators, *, is_common: bool) -> None:
         """Seed the code that follows a draw. `is_common` means that all replicas pass the same key."""
         seed(key, generators)
+        self._after_draw = None
         if is_common and self._differs and not self._has_warned:
             self._after_draw = generators, [one.hash(0) for one in generators.values()]
 
@@ -137,6 +138,11 @@ class JobSeed:
         """Seed the code at the start of an epoch. That of the first epoch has the script's own seed."""
         if self.is_settled and epoch:
             seed(self.key("head", epoch, follows_script=True), global_generators(self.gpus))
+
+    def begin_body(self, number: int) -> None:
+        """Seed an iteration of a loop over steps. The first one has the script's own seed."""
+        if self.is_settled and number:
+            self.begin_step(self.key("body", number), global_generators(self.gpus), is_common=False)
 
     def state_dict(self) -> dict[str, int]:
         """Return the seed once it is settled."""

@@ -65,6 +65,11 @@ class PlannedBatch:
         self.shares_logs = self.may_lack and revision > 0
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
 
+    def begin_body(self, number: int) -> None:
+        """Seed the code that precedes the loader in the body of `manager.steps`, such as an evaluation."""
+        if self.may_lack:
+            self.seed.begin_body(number)
+
     def show_trial(self) -> None:
         """Record that the script's own loop gets a trial, which its variables may count as a batch."""
         self._has_shown_trial = True
