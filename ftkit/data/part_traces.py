@@ -129,6 +129,16 @@ class Traces:
         """Return the object that undoes the parts of one loop."""
         return Undoing(self, [replica.back_up_buffers for replica in self._passes.replicas])
 
+    def other_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters of the other models that ftkit knows, such as a teacher."""
+        wrapped = {id(one) for replica in self._passes.replicas for one in replica.modules}
+        items = [
+            *self._objects.by_name.values(),
+            *(one for holder in self._holders for one in vars(holder).values()),
+        ]
+        modules = (one for item in items if isinstance(item, nn.Module) for one in item.modules())
+        return [p for one in modules if id(one) not in wrapped for p in one.parameters(recurse=False)]
+
     def mark(self, *, with_metrics: bool) -> _Mark:
         """Remember all that a part may change, except the contents of the prepared models' buffers."""
         wrapped = {id(one): one for replica in self._passes.replicas for one in replica.modules}

@@ -175,7 +175,8 @@ class Parts:
         parameters = self._parameters()
         _scale(parameters, 1 / draw.share)
         undoing = draw.traces.begin()
-        watch = PartWatch(parameters, is_thorough=draw.is_thorough)
+        watched = [*parameters, *draw.traces.other_parameters()] if draw.is_thorough else parameters
+        watch = PartWatch(watched, is_thorough=draw.is_thorough)
         for part in draw.members:
             is_own = part is draw.members[-1]
             with ExitStack() as stack:
@@ -189,7 +190,7 @@ class Parts:
                 watch.check()
             if part is draw.members[0] and not is_own:
                 _take_from_graphs(parameters)
-                watch = PartWatch(parameters, is_thorough=draw.is_thorough)
+                watch = PartWatch(watched, is_thorough=draw.is_thorough)
         _scale(parameters, draw.share)
 
     def _parameters(self) -> list[torch.Tensor]:
