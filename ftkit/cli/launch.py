@@ -38,7 +38,7 @@ from ftkit.launcher.embedded import embedded_etcd, with_etcd
 from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.output import Console
 from ftkit.launcher.restarts import EARLY_RESTARTS
-from ftkit.launcher.spec import LaunchSpec, command_line, describe_world_size
+from ftkit.launcher.spec import LaunchSpec, command_line
 from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
@@ -257,3 +257,17 @@ def status_command(settings: Settings, url: str) -> str:
     if settings.job != "default" or is_set("job"):
         words += ["--job", settings.job]
     return shlex.join(words)
+
+
+def describe_world_size(ranks: int, settings: Settings, groups: int) -> str:
+    """Say what `WORLD_SIZE` counts if that is not the whole job, and otherwise return an empty string.
+
+    The variable cannot hold the job's size, because `init_process_group` would wait for that many ranks.
+    """
+    planned = settings.planned_world_size or ranks * (settings.expected_replicas or groups)
+    if planned <= ranks:
+        return ""
+    return (
+        f"WORLD_SIZE is {ranks}, because it counts only one replica's ranks. If the script sizes its batch "
+        "or its learning rate by it, use the planned number of ranks instead (manager.planned_world_size)"
+    )

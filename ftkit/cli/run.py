@@ -36,6 +36,7 @@ from ftkit.cli.launch import (
     add_program,
     add_standby,
     add_time_limits,
+    describe_world_size,
     status_command,
 )
 from ftkit.cli.torchrun import Form
@@ -73,7 +74,7 @@ from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.places import Places
 from ftkit.launcher.refusal import Names
-from ftkit.launcher.spec import LaunchSpec, describe_world_size, group_environment
+from ftkit.launcher.spec import LaunchSpec, group_environment
 from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ftkit.config import REPLICA_INDEX, Settings
+from ftkit.config import REPLICA_INDEX
 from ftkit.errors import ConfigError
 from ftkit.launcher.gpus import need_gpus, visible_gpus
 from ftkit.launcher.rank_logs import RankLogs
@@ -256,17 +256,3 @@ def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]
         return [str(d) for d in range(first, first + (count or spec.num_ranks))]
     need_gpus(base, spec.num_groups, count)
     return visible_gpus(base)[first : first + count if count else None]
-
-
-def describe_world_size(ranks: int, settings: Settings, groups: int) -> str:
-    """Say what `WORLD_SIZE` counts if that is not the whole job, and otherwise return an empty string.
-
-    The variable cannot hold the job's size, because `init_process_group` would wait for that many ranks.
-    """
-    planned = settings.planned_world_size or ranks * (settings.expected_replicas or groups)
-    if planned <= ranks:
-        return ""
-    return (
-        f"WORLD_SIZE is {ranks}, because it counts only one replica's ranks. If the script sizes its batch "
-        "or its learning rate by it, use the planned number of ranks instead (manager.planned_world_size)"
-    )
