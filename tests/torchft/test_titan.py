@@ -1,6 +1,7 @@
 """torchtitan's own fault-tolerant trainer runs under the switch, and trains as it does with torchft."""
 
 import json
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -9,39 +10,52 @@ import torch
 from ftkit.config.torchft import DIRECTORY
 from tests.conftest import install_apart
 from tests.support.alarms import false_alarms
-from tests.support.titan import PACKAGES
+from tests.support.titan import NEWER_PACKAGES, PACKAGES
 from tests.torchft.packages import DEPENDENCIES
 
 pytestmark = [
     *(pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(1800)),
     pytest.mark.skipif(
-        not torch.__version__.startswith("2.13."), reason="torchtitan 0.3 goes with torch 2.13"
+        not torch.__version__.startswith("2.13."), reason="the scripts are written for torch 2.13"
     ),
 ]
 
-SCRIPT = Path(__file__).with_name("titan_script.py")
+RELEASES = {"0.3.0": ("titan_script.py", PACKAGES), "0.5.0": ("titan_engine_script.py", NEWER_PACKAGES)}
 STEPS, KILL_AT, SYNC_EVERY, RANKS = 12, 5, 4, range(2)
+JOBS = {
+    "0.3.0": ("hsdp", "diloco", "hsdp-kill", "diloco-kill"),
+    "0.5.0": ("hsdp", "diloco", "hsdp-kill"),  # docs/torchft.md says why its DiLoCo does not survive a kill.
+}
 TORCHFT = ("torchft==0.2.0", *DEPENDENCIES)
 
 
 @pytest.fixture(scope="module")
-def titan(tmp_path_factory):
-    return install_apart(tmp_path_factory.mktemp("titan"), *PACKAGES)
+def run(tmp_path_factory, python_offline):
+    """Return a function that runs some jobs of a release once, and returns their folder."""
+
+    @cache
+    def install(*packages):
+        return install_apart(tmp_path_factory.mktemp("packages"), *packages)
+
+    @cache
+    def run(release, jobs, *, is_switched):
+        name, packages = RELEASES[release]
+        torchft = DIRECTORY if is_switched else install(*TORCHFT)
+        folder = tmp_path_factory.mktemp("jobs")
+        python_offline(folder, f"{torchft}:{install(*packages)}", Path(__file__).with_name(name), *jobs)
+        return folder
+
+    return run
 
 
-@pytest.fixture(scope="module")
-def ours(tmp_path_factory, titan, python_offline):
-    folder = tmp_path_factory.mktemp("ftkit")
-    python_offline(folder, f"{DIRECTORY}:{titan}", SCRIPT, "hsdp", "diloco", "hsdp-kill", "diloco-kill")
-    return folder
+@pytest.fixture
+def ours(run, release):
+    return run(release, JOBS[release], is_switched=True)
 
 
-@pytest.fixture(scope="module")
-def theirs(tmp_path_factory, titan, python_offline):
-    folder = tmp_path_factory.mktemp("torchft")
-    real = install_apart(folder / "packages", *TORCHFT)
-    python_offline(folder, f"{real}:{titan}", SCRIPT, "hsdp-unsynced", "diloco-unsynced")
-    return folder
+@pytest.fixture
+def theirs(run, release):
+    return run(release, ("hsdp-unsynced", "diloco-unsynced"), is_switched=False)
 
 
 def rows(job, replica, rank):
@@ -54,6 +68,18 @@ def losses(job):
     return torch.tensor(found, dtype=torch.float64)
 
 
+def each_job(name, suffix=""):
+    """Run a test for each release's jobs with this suffix, and pass their names without it."""
+    cases = [
+        (release, job.removesuffix(suffix))
+        for release in JOBS
+        for job in JOBS[release]
+        if job.endswith(suffix)
+    ]
+    return pytest.mark.parametrize(("release", name), cases)
+
+
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("mode", ["hsdp", "diloco"])
 def test_without_a_fault_the_losses_equal_those_under_torchft(ours, theirs, mode):
     """torchft's `init_sync` drops the first work of all replicas but one, so the reference omits it."""
@@ -61,7 +87,7 @@ def test_without_a_fault_the_losses_equal_those_under_torchft(ours, theirs, mode
     torch.testing.assert_close(losses(ours / mode), losses(theirs / f"{mode}-unsynced"), rtol=1e-6, atol=0)
 
 
-@pytest.mark.parametrize("mode", ["hsdp", "diloco"])
+@each_job("mode", "-kill")
 @pytest.mark.parametrize("rank", RANKS)
 def test_after_a_kill_the_returning_replica_has_its_peers_step_rate_and_weights(ours, mode, rank):
     peer, victim = (rows(ours / f"{mode}-kill", replica, rank) for replica in range(2))
@@ -85,7 +111,7 @@ def test_after_a_kill_the_returning_replica_has_its_peers_step_rate_and_weights(
     assert equal == returned[0]["weights"].keys()
 
 
-@pytest.mark.parametrize("job", ["hsdp", "diloco", "hsdp-kill", "diloco-kill"])
+@each_job("job")
 def test_ftkit_gives_no_false_warning(ours, job):
     output = "".join(path.read_text() for path in (ours / job).glob("*.log"))
     assert "Training completed" in output
