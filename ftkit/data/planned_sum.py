@@ -6,6 +6,7 @@ import torch
 
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.runtime.state.torch_inside import uncompiled
 
 _OUTSIDE = (
     "with planned_batch, call PlannedSum.add within `for batch in ftkit.parts(item)`. Outside of that loop, "
@@ -46,6 +47,7 @@ class PlannedSum:
             is_tensor = isinstance(value, torch.Tensor)
             self._own = self._own + (torch.as_tensor(value).detach().double() if is_tensor else value)
 
+    @uncompiled
     def total(self) -> float:
         """Return the sum over all ranks, which must all make this call.
 

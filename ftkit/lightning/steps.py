@@ -31,6 +31,7 @@ from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
+from ftkit.runtime.state.torch_inside import uncompiled
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
@@ -164,6 +165,7 @@ class Steps(CommonStrategy):
         with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
+    @uncompiled  # With manual optimization, a compiled `training_step` makes this call.
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:

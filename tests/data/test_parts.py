@@ -220,24 +220,27 @@ def test_each_count_ends_as_if_only_the_own_batches_had_run(replicas, present, f
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")
-@pytest.mark.parametrize("compiles_loop", [False, True])
-def test_a_compiled_model_trains_in_parts(compiles_loop):
-    def passes(model, item):
+@pytest.mark.parametrize("compiled", ["model", "step"])
+def test_a_compiled_model_or_step_trains_in_parts(compiled):
+    def step(model, optimizer, item):
+        optimizer.zero_grad()
+        batches = ftkit.PlannedSum(manager)
         for batch in ftkit.parts(item):
             loss_of(model, batch).backward()
+            batches.add(1)
+        assert batches.total() == 2
+        nn.utils.clip_grad_norm_(net.parameters(), 0.5)
+        optimizer.step()
 
     torch.compiler.reset()
     net = network()
     with alone(2) as manager:
         optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
-        compiled = net if compiles_loop else torch.compile(net, backend="aot_eager")
-        model, optimizer, loader = ftkit.prepare(manager, compiled, optimizer, DataLoader(ROWS, 4))
-        run = torch.compile(passes, backend="aot_eager") if compiles_loop else passes
+        model = torch.compile(net, backend="aot_eager") if compiled == "model" else net
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, DataLoader(ROWS, 4))
+        run = torch.compile(step, backend="aot_eager") if compiled == "step" else step
         for item in loader:
-            optimizer.zero_grad()
-            run(model, item)
-            nn.utils.clip_grad_norm_(net.parameters(), 0.5)
-            optimizer.step()
+            run(model, optimizer, item)
     assert_equal(net.state_dict(), plain_torch(network(), PAIRS))
 
 

@@ -134,8 +134,12 @@ class Gan(Module):
         return [torch.optim.SGD(net.parameters(), lr=0.1) for net in (self.net, self.maker)]
 
 
-def test_a_module_with_manual_optimization_opens_its_parts():
+@pytest.mark.parametrize("compiles", [False, True])
+def test_a_module_with_manual_optimization_opens_its_parts(compiles):
     ours, plain = Gan(), Gan()
+    if compiles:  # The optimizer's step, and so the vote, is then within the compiled code.
+        ours.log = torch.compiler.disable(ours.log)  # torch fails to trace Lightning's own method.
+        ours.training_step = torch.compile(ours.training_step, backend="aot_eager")
     torch.testing.assert_close(fit(ours, 2, planned(4)), fit(plain, 8), rtol=0, atol=1e-12)
     torch.testing.assert_close(ours.trainer.callback_metrics, plain.trainer.callback_metrics)
 

@@ -41,6 +41,8 @@ def _expected(spec: Spec) -> list[str]:
         "keeps the planned batch of its checkpoint": restarts
         and spec.resumes_on == "fewer"
         and spec.plan == "replicas",
+        # The replica that the resumed job lacks has really left its snapshots on this host.
+        "other runs have left snapshots": restarts and spec.resumes_on == "fewer" and spec.snapshots,
         "s in torch.compile": spec.compiles != "none",
         # A process that has made only a few steps may have compiled in two of them.
         "does not fit into a preemption notice": spec.compiles != "none" and spec.notices,

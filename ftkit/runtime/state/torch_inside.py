@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -133,3 +133,12 @@ def surround_step(optimizer: Any, before: Callable[..., None], after: Callable[.
         hooks: Any = getattr(optimizer, name, OrderedDict())  # A wrapper may skip torch's constructor.
         hooks[-1] = hook  # torch's handles count from 0.
         hooks.move_to_end(-1, last=hook is after)
+
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+
+def uncompiled(method: _F) -> _F:
+    """Keep `torch.compile` out of a method and of all that it calls. Its first call imports the compiler."""
+    untraced: _F = torch._disable_dynamo(method)
+    return untraced

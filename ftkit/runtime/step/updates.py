@@ -15,6 +15,7 @@ import torch
 
 from ftkit.core.turns import Turns
 from ftkit.runtime.state.optimizer_state import parameters_of
+from ftkit.runtime.state.torch_inside import uncompiled
 
 
 class Wrapper(Protocol):
@@ -133,6 +134,7 @@ class Updates:
         """Return whether `optimizer.step()` was already called for the last training step."""
         return optimizer in self._stepped
 
+    @uncompiled  # A script may compile its whole step.
     def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
         """Return whether `optimizer` may update its parameters.
 
@@ -181,6 +183,7 @@ class Updates:
         finally:
             self.is_voting = False
 
+    @uncompiled
     def finish(
         self, optimizer: torch.optim.Optimizer, voter: Voter, error: BaseException | None = None
     ) -> None:
