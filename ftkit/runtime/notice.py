@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
 import time
 from collections import deque
 
@@ -20,6 +21,10 @@ from ftkit.runtime.step.training_step import TrainingStep
 logger = logging.getLogger(__name__)
 
 _LOOK_S = 1.0
+_STANDSTILL_S = 1.5
+"""A process whose watchdog has not run for this long was frozen."""
+_ENOUGH_STEPS = 5
+"""The median of this many steps is not the length of a step that compiled or waited for a replica."""
 _TOO_SHORT = (
     "a step and a checkpoint take %.1f s, which does not fit into a preemption notice of %g s. If all "
     "replicas are preempted, the job loses the steps since its last checkpoint. Use faster storage, a longer "
@@ -48,6 +53,10 @@ class Notice(Feature):
         self._stepped_at = math.inf
         self._steps: deque[float] = deque(maxlen=16)
         """The seconds between the latest committed steps, or rounds of local training."""
+        self._ticked_at = self._disturbed_at = time.monotonic()
+        self._members = 0
+        self._took_s: float | None = None
+        self._undisturbed_save_s: float | None = None
 
     def hear(self, name: str) -> None:
         """Take the signal with this name as a notice. A signal handler may call this method."""
@@ -76,10 +85,7 @@ class Notice(Feature):
             self._number = number
             self._stepped_at = now
         step_s = min(sorted(self._steps)[-2:], default=None)  # The longest may contain a validation.
-        took_s = self._checkpoints and self._checkpoints.schedule.took_s
-        if step_s and took_s and step_s + took_s > self._warns_above_s:
-            logger.warning(_TOO_SHORT, step_s + took_s, self._warns_above_s)
-            self._warns_above_s = math.inf
+        self._warn_if_too_short()
         self._save_on_request(now)
         if self._signal:
             if not self._has_told_keeper:
@@ -87,6 +93,26 @@ class Notice(Feature):
                 self._step.quorums.tell_keeper(HasNotice())
             discard_unread_output()
             self._act(now, step_s)
+
+    def _warn_if_too_short(self) -> None:
+        """Compare a usual step and a checkpoint with the notice. Times that contain a fault do not count."""
+        took_s = None if self._checkpoints is None else self._checkpoints.schedule.took_s
+        now = time.monotonic()
+        members = len(self._step.quorums.members())
+        if now - self._ticked_at > _STANDSTILL_S or members < self._members:
+            self._disturbed_at = now
+        self._ticked_at = now
+        self._members = members
+        if took_s is not None and took_s != self._took_s:
+            self._took_s = took_s
+            self._undisturbed_save_s = took_s if now - took_s > self._disturbed_at else None
+        if self._undisturbed_save_s is None:
+            return
+        step_s = statistics.median(self._steps) if len(self._steps) >= _ENOUGH_STEPS else 0.0
+        needed_s = step_s + self._undisturbed_save_s
+        if needed_s > self._warns_above_s:
+            logger.warning(_TOO_SHORT, needed_s, self._warns_above_s)
+            self._warns_above_s = math.inf
 
     def _save_on_request(self, now: float) -> None:
         """Request the checkpoint that the launcher wants before an end whose time is uncertain."""

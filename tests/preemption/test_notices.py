@@ -110,6 +110,40 @@ def test_a_checkpoint_that_is_slower_than_the_notice_causes_one_warning(
     assert caplog.text.count("does not fit into a preemption notice of 0.5 s") == 1
 
 
+FROZEN_WHILE_SAVING = """
+import os, signal, sys, time
+from pathlib import Path
+from ftkit.checkpoint.store import CheckpointStore
+from tests.support.resuming import train
+
+write = CheckpointStore.write
+
+def write_after_a_freeze(*arguments, **keywords):
+    CheckpointStore.write = write
+    os.kill(os.getpid(), signal.SIGSTOP)
+    return write(*arguments, **keywords)
+
+def after(manager, _):
+    time.sleep(0.1)
+    if manager.current_step() == 8:
+        manager.save_checkpoint()
+
+CheckpointStore.write = write_after_a_freeze
+train(Path(sys.argv[1]), 16, after=after, sigterm_notice=2)
+"""
+
+
+def test_a_freeze_during_a_checkpoint_causes_no_warning(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FROZEN_WHILE_SAVING, str(tmp_path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+        time.sleep(2.5)
+        process.send_signal(signal.SIGCONT)
+        errors = process.communicate()[1]
+    assert process.returncode == 0, errors
+    assert "does not fit" not in errors
+
+
 def test_a_periodic_checkpoint_that_is_running_at_the_notice_is_committed(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
