@@ -135,10 +135,10 @@ def surround_step(optimizer: Any, before: Callable[..., None], after: Callable[.
         hooks.move_to_end(-1, last=hook is after)
 
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def uncompiled(method: _F) -> _F:
+def uncompiled(method: Method) -> Method:
     """Keep `torch.compile` out of a method and of all that it calls. Its first call imports the compiler."""
-    untraced: _F = torch._disable_dynamo(method)
-    return untraced
+    disable: Callable[[Method], Method] = torch._disable_dynamo  # type: ignore[attr-defined, assignment]
+    return disable(method)
