@@ -35,10 +35,10 @@ T = TypeVar("T")
 
 _UNOPENED = (
     "with planned_batch, an item of a prepared loader may hold several batches, so it can be read only "
-    "within `for batch in ftkit.parts(item)`. Run the forward and backward pass in that loop, and read the "
-    "batch's fields there or after it. To count the tokens or objects of the whole step, add them to an "
-    "ftkit.PlannedSum in such a loop. To look at a batch, call next(iter(loader)) under torch.no_grad() "
-    "(docs/planned-batch.md)"
+    "within the loop over its parts, `for batch in ftkit.parts(item)`. Read the batch's fields in that loop, "
+    "beside the forward and backward pass, or after it. To count the tokens or objects of the whole step, "
+    "add them to an ftkit.PlannedSum in such a loop. To look at a batch, call next(iter(loader)) under "
+    "torch.no_grad() (docs/planned-batch.md)"
 )
 _LEFT = "the script has left `ftkit.parts` early, through `break` or an exception"
 _END = object()

@@ -44,6 +44,10 @@ def _expected(spec: Spec) -> list[str]:
         # The replica that the resumed job lacks has really left its snapshots on this host.
         "other runs have left snapshots": restarts and spec.resumes_on == "fewer" and spec.snapshots,
         "s in torch.compile": spec.compiles != "none",
+        # The compiler traces again for each annealed value, so the first steps do take seconds.
+        "does not fit into a preemption notice": spec.compiles != "none"
+        and spec.notices
+        and "anneal" in spec.head + spec.tail,
         "is not divided into lanes": spec.divides_stream,
         "because each replica reads its own data": spec.faults and spec.divides_stream,
         "has no length, so ftkit cannot hold a scheduler": spec.faults and has_open_schedule,
