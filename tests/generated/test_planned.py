@@ -13,8 +13,8 @@ from tests.simulation.seeds import commit
 
 KILLED = Spec(planned_batch=True, epochs=2, samples=96, faults=(Fault("kill", 3, absence=4),))
 PLANTED = {
-    "an unseeded part": "edit(parts.Parts, '_enter', 'part.key, self._generators', 'part.key, {}')",
-    "a mean over the present ranks": "edit(parts.Parts, 'run', '_scale(parameters, self.share)', 'pass')",
+    "an unseeded part": "edit(parts.Parts, '_enter', 'part.key, generators', 'part.key, {}')",
+    "a mean over the present ranks": "edit(parts.Parts, '_run_watched', 'parameters, draw.share', '[], 1')",
 }
 """These bugs leave an undisturbed run consistent in itself, so only the comparison of two runs finds them."""
 pytestmark = pytest.mark.timeout(400)
@@ -52,6 +52,15 @@ def test_the_search_fails_only_with_a_planted_bug(bug, etcd_url, tmp_path):
     verdict = judge(KILLED, tmp_path, etcd_url, f"{prologue}{PLANTED.get(bug, '')}\n{render.port(KILLED)}")
     assert (verdict.outcome, verdict.kind) == (("failed", "net") if bug else ("equal", "")), verdict
     assert len(verdict.struck) == 1
+
+
+@pytest.mark.extended
+def test_a_failed_first_update_does_not_cost_a_replica_the_seed(etcd_url, tmp_path):
+    """The clipping repeats the first update. A heal follows, and the second update settles the seed."""
+    spec = replace(KILLED, front="accelerate", loader="lanes", samples=216, drop_last=True, faults=())
+    spec = replace(spec, second_optimizer="turns", clips=True, plan="uneven", ranks=2, shards=True)
+    verdict = judge(replace(spec, planned_epochs=True), tmp_path, etcd_url)
+    assert verdict.outcome == "equal", verdict
 
 
 @pytest.mark.gpu

@@ -155,7 +155,9 @@ class JobSeed:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Adopt the seed of a peer or a checkpoint. A job may turn the setting on when it resumes."""
         self.is_settled = "seed" in state
-        self._seed = int(state.get("seed", 0))
+        if not self.is_settled:  # A later update of the running iteration may settle the seed of its draw.
+            return
+        self._seed = int(state["seed"])
         self._is_per_rank = bool(state.get("seed_per_rank"))
         self._differs = bool(state.get("seed_per_replica"))
         names = [name for name in state if name.startswith(_VARIANT)]
