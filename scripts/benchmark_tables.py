@@ -67,6 +67,18 @@ def _of_trace(system: str) -> Callable[[Any], Any]:
     return pick
 
 
+def _of_plan(system: str) -> Callable[[Any], Any]:
+    """Return a function that picks a system's times, and what makes its final model depend on the faults."""
+
+    def pick(results: Any) -> Any:
+        row = _of_trace(system)(results)
+        # Only ftkit ties the random numbers of a batch to that batch.
+        with_same_batches = "no" if system.startswith("ftkit-plan") else "through its random numbers"
+        return row | {"depends": with_same_batches if row["keeps_its_batches"] else "yes"}
+
+    return pick
+
+
 def _causes_of(system: str) -> Callable[[Any], Any]:
     of_row, of_causes = (_where(part, "system", system) for part in ("rows", "causes"))
     return lambda results: of_row(results) | of_causes(results)
@@ -98,6 +110,15 @@ _TOTALS = {
     "Total, s": "{total_s:,.0f}",
     "Total over torchft's": "{total_ratio:.2f}",
 }
+_PLANS = {
+    "ftkit": "ftkit, shrinking batch",
+    "ftkit-plan1": "ftkit, 1 batch per machine",
+    "ftkit-plan8": "ftkit, 8 batches per machine",
+    "ftkit-plan32": "ftkit, 32 batches per machine",
+    "torchft": "torchft, shrinking batch",
+    "torchrun": "torchrun, shrinking batch",
+    "torchrun-plan8": "torchrun, 8 batches per machine",
+}
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
 TABLES = {
@@ -124,6 +145,18 @@ TABLES = {
     ),
     "trace": Table(
         _WITH_ALL, "System", _TOTALS, {name: Row(name, "", _of_trace(name)) for name in _REPLAYED}
+    ),
+    "plans": Table(
+        f"{_OF_KILLS} --systems {','.join(_PLANS)}",
+        "System",
+        {
+            "Time lost in faults, s": "{lost_s:,.0f}",
+            "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
+            "Idle passes, s": "{idle_s:,.0f}",
+            "Total, s": "{total_s:,.0f}",
+            "The final model depends on the faults": "{depends}",
+        },
+        {name: Row(label, pick=_of_plan(name)) for name, label in _PLANS.items()},
     ),
     "parts": Table(
         "python scripts/parts.py",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import runpy
 import socket
 import subprocess
 import sys
@@ -366,10 +367,10 @@ def test_ftkit_trains_each_sample_once_through_bursts_and_total_losses(tmp_path)
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("system", "idle_share", "keeps"),
-    [("ftkit-plan1", 1 / 4, True), ("torchrun-plan8", 0, True), ("ftkit", 0, False)],
+    ("system", "idle_share", "depends"),
+    [("ftkit-plan1", 1 / 4, "no"), ("torchrun-plan8", 0, "through its random numbers"), ("ftkit", 0, "yes")],
 )
-def test_a_replay_shows_who_keeps_its_batches_and_what_that_costs(system, idle_share, keeps, tmp_path):
+def test_a_replay_shows_who_keeps_its_batches_and_what_that_costs(system, idle_share, depends, tmp_path):
     """Two of three nodes remain for 120 s. They divide 24 batches evenly, but not three."""
     (tmp_path / "trace.csv").write_text("0,add,a\n0,add,b\n0,add,c\n600000,remove,a\n")
     words = ["bench", "goodput", f"--systems={system}", "--period-ms=300", "--json", "--trace", "trace.csv"]
@@ -379,4 +380,6 @@ def test_a_replay_shows_who_keeps_its_batches_and_what_that_costs(system, idle_s
     (row,) = found["rows"]
     assert row["samples_lost_or_repeated"] == 0
     assert idle_share * 240 / 4 <= row["idle_s"] <= idle_share * 240
-    assert row["keeps_its_batches"] is keeps
+    found["rows"].append(row | {"system": "torchft"})  # The tables compare each row with that peer.
+    table = runpy.run_path(str(Path(__file__).parents[2] / "scripts/benchmark_tables.py"))["TABLES"]["plans"]
+    assert table.cells(table.rows[system].pick(found))[-1] == depends
