@@ -16,9 +16,10 @@ pytestmark = pytest.mark.timeout(900)
 ROOT = Path(__file__).parent.parent
 MODEL = {r"(?m)^(\s*model = (torch\.nn|nn|Model).*)": r"\1.cuda()"}
 BATCH = {r"model\(batch\)": "model(batch.cuda())"}
+PART = {r"model\(part\)": "model(part.cuda())"}
 EDITS = {
-    "README.md": MODEL | {r"model\(part\)": "model(part.cuda())", r"epochs\(100\)": "epochs(2)"},
-    "docs/checkpoints.md": MODEL | BATCH | {"4096": "256", "=250": "=10"},
+    "README.md": MODEL | PART | {r"epochs\(100\)": "epochs(2)"},
+    "docs/checkpoints.md": MODEL | PART | {"4096": "256", "=250": "=10"},
     "docs/local-training.md": MODEL | BATCH | {"4096": "256", "=100": "=5"},
     "docs/own-algorithm.md": MODEL | {r"\(inputs\) - targets": "(inputs.cuda()) - targets.cuda()"},
     "docs/lightning.md": {},

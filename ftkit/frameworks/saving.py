@@ -6,14 +6,7 @@ and records that path in its files, so it writes in place, inside `unfinished`.
 A mounted bucket may be unable to rename anything or to change a file's metadata. This module therefore marks
 a state by creating a file, and copies the bytes of a file that it cannot rename.
 
-These limits apply:
-
-* A power failure can damage the newest checkpoint of `Trainer` or Accelerate, because ftkit flushes its files
-  but not its directories.
-* A `CheckpointIO` plugin with its own `save_checkpoint` is responsible for its own atomicity.
-* On a mounted bucket that cannot rename, ftkit copies the files, so the mount must allow overwriting, and a
-  crash can damage the target. Prefer a URL there. safetensors 0.8 fails on such a mount, so pass
-  `safe_serialization=False` to `save_state`.
+docs/details.md lists the cases in which a crash can still damage a checkpoint.
 """
 
 from __future__ import annotations

@@ -344,7 +344,7 @@ print(f"result {sys.argv[2]} {model.module.weight.item():.3f}", flush=True)
 @pytest.mark.parametrize("start", ["#!/bin/bash", "for lr"])
 def test_each_sweep_of_the_manual_trains_separate_models(slurm, start):
     """Only the numbers of ranks and tasks are smaller than on the page."""
-    sandbox, page = slurm.sandbox, MANUAL.with_name("operations.md").read_text()
+    sandbox, page = slurm.sandbox, MANUAL.with_name("sweeps.md").read_text()
     lines = textwrap.dedent(re.search(rf"(?m)^    {start}.*\n(    .*\n)+", page)[0])
     lines = lines.replace("node 8", "node 1").replace("0-3", "0-1")
     recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
