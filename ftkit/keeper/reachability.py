@@ -15,9 +15,10 @@ certainly wrong and it has trained for less than 10 minutes. An address is certa
 loopback, or if the replica cannot connect to it either. Otherwise the replica logs the error and keeps
 training, and its peers wait.
 
-No replica exits if a peer has reached it before. The replicas that can reach each other continue, and the
-others rejoin after the repair. If a firewall rejects connections to a live replica, the peers may take it for
-a killed container and continue without it until it rejoins.
+A replica never exits if a peer has been able to connect to it earlier, because its address is then right and
+the network has failed. The replicas that can reach each other continue, and the others rejoin after the
+repair. A firewall that rejects connections makes a live replica look like a killed container. Its peers may
+then continue without it, until it rejoins.
 """
 
 from __future__ import annotations

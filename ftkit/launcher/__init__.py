@@ -12,23 +12,25 @@ The loop starts processes through `ranks.py`, reaches the group's other nodes th
 etcd through `places.py` and `records.py`. The keepers report through a named pipe (`status_pipe.py`).
 `status.py` and `summary.py` select what to print.
 
-Output that nobody reads stops nothing. The launcher holds 4 MiB per stream or log file, drops further output
-once the reader has stalled for 5 s, and reports the loss. Without restarts in place or `--tee`, ranks write
-to a terminal or a file themselves, so a paused terminal pauses them.
+**Output.** Training continues if nobody reads the launcher's output. The launcher buffers 4 MiB for each
+stream or log file. Once the reader has stalled for 5 s, it drops further output, and reports that it has
+done so. There is one exception: under `ftkit run` without restarts in place and without `--tee`, the ranks
+write to a terminal or a file themselves, so a paused terminal pauses them.
 
-A deployment may replace the working directory. The next start uses the new one, and is repeated while the
-script is missing. Keep `checkpoint_dir` outside that directory. If the deployment only switches a symbolic
-link, restarts stay in the old directory while it exists.
+**Deployments.** You may replace the working directory while the job runs, if `checkpoint_dir` is outside it.
+The next start of a rank uses the new directory. If the script is missing at that moment, the launcher tries
+again. If you only switch a symbolic link, restarts stay in the old directory for as long as that exists.
 
-`ftkit launch`, and `ftkit run` with restarts in place, limit each wait:
+**Time limits.** `ftkit launch`, and `ftkit run` with restarts in place, limit how long they wait:
 
-* The wait for the other nodes, or for a rank with a slow setup: `quorum_timeout` (1 h).
-* The wait for the script's first step, while it does not wait for the job: `--setup-timeout` (6 h).
-* The wait for the next step, or for a suspended rank: `progress_timeout`; it is off by default, and only
-  peers then notice a hang.
-* The wait for the exit of a rank after an uncaught exception: `timeout` (60 s); a shell script must `exec`
-  Python.
-* The wait for the exit of a script that has left the job: `--exit-timeout` (6 h); `progress_timeout`, if it
-  is set and an exception has left `with manager:`.
-* The wait for the exit after SIGTERM: `--grace` (30 s) under `launch`, and `--exit-timeout` under `run`.
+* They wait `quorum_timeout` (1 h) for the other nodes, and for a rank whose setup is slow.
+* They wait `--setup-timeout` (6 h) for the script's first step. That limit does not apply while the script
+  itself is waiting for the job.
+* They wait `progress_timeout` for each further step, and for a suspended rank. That setting is off by
+  default, so only the other replicas notice a hang.
+* They wait `timeout` (60 s) for a rank to exit after an uncaught exception. If the rank is a shell script,
+  this works only if it starts Python with `exec`.
+* They wait `--exit-timeout` (6 h) for a script to exit after it has left the job. If an exception has ended
+  its `with manager:` block and `progress_timeout` is set, that limit applies instead.
+* After SIGTERM, `launch` waits `--grace` (30 s) for the ranks to exit, and `run` waits `--exit-timeout`.
 """

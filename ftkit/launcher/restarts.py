@@ -3,20 +3,21 @@
 All nodes decide from the history and the outcome that node 0 has sent them, so they agree. The table of
 restart rules in docs/schedulers.md describes this module, which performs no I/O.
 
-A host leaves its place in one of two ways. On evidence against it, it is *retired*, and exits with 76. On a
-mere suspicion, it *steps aside* for a spare, and becomes a spare itself. A failure counts against a host
-only if it began on that host alone:
+In a replica that spans several nodes, a host can lose its place in two ways. If there is evidence that it is
+broken, it is *retired*, and exits with 76. If it is only suspected, it *steps aside*: a spare host takes its
+place, and it becomes a spare itself. A failure counts against a host only if it began on that host alone.
 
 * If a rank exits with 76, which reports a broken device, its host is retired.
 * If a host has just replaced another, and its rank exits with 2 before its first step, the new host is
   retired. The same script has trained on the old one, so the new one probably lacks a mount or a package.
-* A host that causes three failures in a row, without 30 minutes of training between them, is retired, unless
-  another was just retired for the same failure. Hangs do not count. Nor do the script's exceptions on rank 0,
-  which runs code that the other ranks skip.
+* A host is retired if it causes three failures in a row, without 30 minutes of training between them. It is
+  not retired if another host was just retired for the same failure. Hangs do not count toward the three.
+  Exceptions of the script on rank 0 do not count either, because that rank runs code that the others skip.
 * If the same failure returns at the same step after the host was replaced, the data or the script is the
   cause, so the replica ends with 2.
-* If the replica keeps failing or is about to give up, and a spare waits, the most likely culprit steps aside.
-  If a hang or an NCCL error points to no host, each further failure swaps another node's host.
+* If the replica keeps failing or is about to give up, and a spare is waiting, the most likely culprit steps
+  aside. A hang or an NCCL error may point to no host at all. The hosts then step aside in turn, one after
+  each further failure.
 """
 
 from __future__ import annotations

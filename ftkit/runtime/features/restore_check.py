@@ -3,13 +3,7 @@
 Optimizers and other objects create their state in the first update, so the transfer at step 0 does not show
 whether that state can be sent. Without this check, the job would find out at its first failure.
 
-Sharded tensor subclasses, such as quantized weights, have two limits:
-
-* A sharded subclass needs the same sharding in all replicas and after a resume. `ftkit checkpoint export`
-  refuses a model with such weights, so gather and save it in the script, or export only its adapter.
-* In local training, an inner optimizer in `state` whose tensors are sharded subclasses must create them
-  before the first step. A replica that was excluded cannot receive such tensors, so it exits, and receives
-  them after its restart.
+docs/gpus.md lists the limits of sharded tensor subclasses, such as quantized weights.
 """
 
 from __future__ import annotations
