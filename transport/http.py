@@ -2,9 +2,14 @@
 
 This module connects `source/` and `joiner/`, and defines their defaults.
 
-Joiners do not pass chunks on if they receive into GPU memory, or if the state has fewer than two chunks per
-joiner. `reuse=True` fetches the whole state if it is smaller than 256 KiB, or if less than 2 % of it could be
-skipped. Beyond 256 connections, a source answers with status 503, and `fetch` retries until its deadline.
+The options of `fetch` have these limits:
+
+* With `joiners=`, the joiners do not pass chunks to each other if they receive into GPU memory, or if the
+  state has fewer than two chunks per joiner.
+* With `reuse=True`, a joiner still fetches the whole state if that is smaller than 256 KiB, or if less than
+  2 % of it could be skipped.
+* A source accepts 256 connections, and answers further ones with status 503. `fetch` then retries until its
+  deadline.
 """
 
 from __future__ import annotations

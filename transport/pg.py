@@ -2,23 +2,19 @@
 
 The fetching process (the joiner) asks one source over HTTP to send its state over the group. Large tensors
 are sent in place, and small tensors are packed together into shared messages. As with gradients, there is no
-checksum, and integrity relies on the network. Without checksums, differences between sources would go
-unnoticed, so all bytes come from a single source. The bytes are accepted only if the source confirms that its
-memory did not change during the transfer.
+checksum, because checksums would almost double the CPU time of a transfer over gloo. Differences between
+sources would therefore go unnoticed, so all bytes come from a single source. The bytes are accepted only if
+the source confirms that its memory did not change during the transfer.
 
 Any data that the group fails to deliver is fetched over HTTP with checksums. The group is not used for
 resharding. Nothing is pickled.
 
-A gloo group sends host memory. It is not used for tensors on a device, or when the source is on the same host
-and its memory can be read directly (`near.py`).
-
-An NCCL group sends from device to device (`nccl.py`).
+An NCCL group sends from device to device (`nccl.py`). A gloo group sends only host memory. It is not used for
+tensors on a device, or when the source is on the same host and its memory can be read directly (`near.py`).
 
 NCCL never reports that a peer has died or aborted, and gloo only sometimes (`gloo.py`). Both sides therefore
 keep the HTTP connection of the request open, and abort when it closes too early. The joiner also gives up a
 source that has gone silent (`joiner/watch.py`).
-
-Checksums would almost double the CPU time of a transfer over gloo.
 
 The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
 because the operation could otherwise still write into memory later.
@@ -33,8 +29,8 @@ A job with `transport="pg"` still uses HTTP in these cases:
 
 The caller of `DistributedTransport.configure` must follow these rules with an NCCL group:
 
-* It must already have its communicator, so run a collective first. If the group also has a gloo backend, pass
-  `device="cuda"` to `Group.of`.
+* Run a collective on the group first, so that it already has its communicator. If the group also has a gloo
+  backend, pass `device="cuda"` to `Group.of`.
 * Do not call NCCL on the same GPU during `fetch`, or between `publish` and `withdraw`, because the transport
   uses it from another thread.
 * Set `TORCH_NCCL_ASYNC_ERROR_HANDLING=0`, or torch's watchdog terminates the process after a network error.

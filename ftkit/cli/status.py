@@ -14,7 +14,7 @@ The time per step of a group is that of its slowest rank. With local training it
 step. Without a loader of torch or ftkit, `data` is an estimate: the time after an update and between
 micro-batches, including any logging there. If such a loop fetches its batch after zero_grad(), put the fetch
 in `with manager.section("data"):`. Waiting on the future of manager.allreduce counts as `compute`, and
-waiting for a checkpoint belongs to no part.
+waiting for a checkpoint belongs to none of these.
 
 A straggler needs at least 1 ms, 2 percent of the step, and about 10 percent of its peers' `data` plus
 `compute` longer than they do. Noisy step times delay that verdict. If most groups are slow, their speed
