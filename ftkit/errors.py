@@ -121,32 +121,40 @@ class Left(SystemExit):
 
     This is a SystemExit with code 0, so a script that does not catch it exits successfully.
 
-    A replica that is asked to leave during a validation writes a checkpoint before its next validation batch.
-    That checkpoint deletes no older one. If only this replica leaves, its peers may have to wait while it
-    writes the whole state. The replica saves only at its next step in these cases:
+    **Leaving during a validation.** A replica that is asked to leave during a validation writes a checkpoint
+    before its next validation batch, and keeps all older checkpoints. If only this replica leaves, its peers
+    may have to wait while it writes the whole state.
 
-    * The script has changed weights between the last step and the validation, and a resume would not repeat
-      that code. It repeats the tail of an epoch, and the callbacks before an evaluation that Hugging Face's
-      `eval_strategy` has asked for. Under Lightning, a change before the validation's own hooks counts as
-      training, unless it covers all weights. Elsewhere, make a lasting change in a hook of the optimizer.
-    * Weights of which ftkit has no copy have changed since the last step, for example to a moving average.
-      When the tail of an epoch or a `Trainer`'s validation begins, ftkit copies up to 16 MiB of the trained
-      models and optimizers to host memory, up to 1 GiB of other tensors, and each tensor that an earlier tail
-      or validation of this process has left changed.
-    * Some of its ranks do not validate, or they never reach a batch within a second of each other.
+    The replica cannot save during the validation in the following cases, and saves at its next step instead:
+
+    * The script has changed weights between the last step and the validation, and a resume would not run that
+      code again. A resume does run the code after an epoch's data loop again, and also the callbacks before
+      an evaluation that Hugging Face's `eval_strategy` has asked for. Under Lightning, ftkit treats a change
+      before the validation's own hooks as training, and saves it, unless it affects all weights. In any other
+      place, make a lasting change in a hook of the optimizer.
+    * The script has replaced weights since the last step, for example with a moving average, and ftkit has no
+      copy of the trained values. ftkit makes a limited copy when an epoch's data loop ends, and when a
+      `Trainer`'s validation begins. It holds up to 16 MiB of the trained models and optimizers, up to 1 GiB
+      of other tensors, and each tensor that such code has left changed earlier in this process.
+    * Some of the replica's ranks do not validate, or the ranks never reach a batch within a second of each
+      other.
     * A step is unfinished, for example because gradients have been accumulated.
-    * The script's own loop never calls a model that ftkit wraps or that is in `state`, outside of compiled
-      code. Compile the model and not ftkit's wrapper. With several ranks, call the model itself and not only
-      its submodules.
+    * ftkit does not see the validation's batches. In a loop of your own, it notices them only when the script
+      calls a model that ftkit wraps or that is in `state`, outside of compiled code. Therefore compile the
+      model, and not ftkit's wrapper. With several ranks, call the model itself, and not only its submodules.
+    * The job uses DiLoCo or LocalSGD. Call `manager.save_checkpoint()` and then their method `sync()` before
+      a long validation.
 
-    With DiLoCo and LocalSGD, ftkit does not save during a validation. Call `manager.save_checkpoint()` and
-    `sync()` before a long one.
+    A resume from a checkpoint that was written during a validation differs from an undisturbed run in these
+    ways:
 
-    After a resume from such a checkpoint, global random numbers may differ from an undisturbed run's. A
-    loop without `manager.epochs` or a `Trainer` may skip the code between the validation and the next step
-    once. When Lightning repeats the end of the epoch, ftkit restores the values of `self.log`, but not
-    torchmetrics or lists of outputs. It logs a hook that fails for that reason, and continues. Hugging Face
-    may call `on_epoch_end` twice for the last epoch.
+    * The global random generators may give other numbers.
+    * A loop without `manager.epochs` or a `Trainer` may skip the code between the validation and the next
+      step once.
+    * Lightning repeats the end of the epoch. ftkit restores the values of `self.log` for that, but not
+      torchmetrics or lists of outputs. If a hook fails because those are missing, ftkit logs the error, and
+      continues.
+    * Hugging Face may call `on_epoch_end` twice for the last epoch.
     """
 
     def __init__(self, why: str) -> None:
@@ -182,29 +190,34 @@ class StateDiffers(FtkitError):
 
     The replicas compare hashes of their weights and optimizer state at these times:
 
-    * every `digest_every` steps, over which large frozen CPU parameters are spread;
-    * after the first step of a replica that has healed;
-    * when the averaged gradients are NaN, infinite or close to overflowing, because one flipped bit could
-      otherwise corrupt all replicas;
-    * when training ends, if the replicas leave the manager within five seconds of each other. This check
-      heals nothing, because the script may have changed the model on purpose. A replica that differs does
-      not write the final checkpoint. It is reported, unless its script has changed more weights since the
-      last step than that of a peer, for example by copying a moving average into the model.
+    * Every `digest_every` steps. The hashing of large frozen CPU parameters is spread over those steps.
+    * After the first step of a replica that has received its peers' state.
+    * When the averaged gradients are NaN, infinite or close to overflowing. One flipped bit on one replica
+      could otherwise corrupt all of them.
+    * When training ends, if the replicas leave the manager within five seconds of each other.
 
-    The hashes leave out buffers, and parameters that the forward pass modifies. If the forward pass first
-    writes to a large frozen model through `.data` after the job's second step, the replicas report a
-    divergence and heal once. DiLoCo and LocalSGD have a separate check.
+    The check at the end repairs nothing, because the script may have changed the model on purpose. A replica
+    that differs then does not write the final checkpoint. ftkit also reports it, unless the difference looks
+    intended. It does so if that replica's script has changed more weights since the last step than a peer's
+    script has, for example by copying a moving average into the model.
+
+    The hashes leave out buffers, and parameters that the forward pass modifies. ftkit can miss such a
+    parameter at first: if a forward pass after the job's second step begins to write to a large frozen model
+    through `.data`, the replicas report one divergence, and heal once. DiLoCo and LocalSGD have a separate
+    check.
 
     The state that most replicas hold wins. In a tie, a finite state wins, then the replica that has trained
     longest without healing, and then the name that sorts first. A replica that diverges in two consecutive
     checks raises this error.
 
     The optimizers' hyperparameters are compared in every step. If one differs, the step is repeated before
-    any replica applies it, and a replica whose value still differs has diverged. A value in a GPU tensor is
-    compared only with the hashes, because reading it would stall the step.
+    any replica applies it, and a replica whose value still differs has diverged. A hyperparameter that is
+    stored in a GPU tensor is compared only when the hashes are, because reading it in every step would stall
+    the GPU.
 
     Replicas may also keep disagreeing on a hyperparameter, the data position or the tensors to average. After
-    at most `2 * max_retries + 1` attempts, the recent joiner, or else the minority, raises this error.
+    at most `2 * max_retries + 1` attempts at the step, one side raises this error. That is the replica that
+    has just joined if there is one, and otherwise the replicas in the minority.
     """
 
     def __init__(self, replica_id: str, tensors: str = "", *, why: str = "") -> None:
@@ -231,23 +244,31 @@ class StateDiffers(FtkitError):
 class ReplicaSick(FtkitError):
     """This replica was excluded by `check_gradients`, because only it keeps computing bad gradients.
 
-    The check is on if any replica sets it. A replica is sick if it fails three times, or every few steps,
-    with batches that are fine in other attempts. If it returns, also after a resume, its norm may be only 4
-    times its peers' for eight steps, instead of 20 times.
+    The check is on if any replica sets it. After a bad gradient, the job repeats the step, and gives each
+    batch to another replica. A replica is *sick* if it computes bad gradients for batches that are fine in
+    other attempts, either three times in a row or again and again every few steps.
 
-    Without a `GradScaler`, zeros are averaged in place of non-finite gradients, so `error_if_nonfinite` does
-    not end the healthy replicas. A `GradScaler` that overflows skips the update as usual. Repeats begin when
-    one replica's overflows have divided the scale by 4, or by 64 with lanes or fixed batches, or when the
-    scale is below 1.
+    A gradient's norm usually counts as bad at 20 times the peers' norms. If a sick replica returns, also
+    after a resume, the limit for it is only 4 times during its first eight steps.
 
-    A replica replays a lane to get another replica's batch. The limit of `3 * max_retries` bad batches in a
-    row also applies within one lane. A batch cannot move if each replica reads its own data, or if the groups
-    are sharded differently. Two faults then skip it, and after that limit only its replica raises
-    `StepFailed`. Without a loader of ftkit, skipping a batch zeroes its gradients, but keeps its effect on
-    buffers.
+    **Mixed precision.** Without a `GradScaler`, ftkit averages zeros in place of non-finite gradients, so
+    that `error_if_nonfinite` does not end the healthy replicas. With a `GradScaler`, an overflow is normal,
+    and skips the update as usual. ftkit begins to repeat such steps only when one replica's overflows alone
+    have divided the loss scale by 4, or when the scale is below 1. The factor is 64 with `ftkit.Lanes`, or if
+    the batches cannot move.
 
-    DiLoCo and LocalSGD compare no norms. A replica raises this error if they have dropped its non-finite
-    update ten times in a row and used its peers'. It raises `StepFailed` instead if it reads its own data.
+    **Lanes.** To get another replica's batch, a replica replays that lane. The limit of `3 * max_retries` bad
+    batches in a row also applies within each single lane.
+
+    **Batches that cannot move.** A batch cannot move to another replica if each replica reads its own data,
+    or if the groups are sharded differently. Such a batch is skipped after two bad attempts. After
+    `3 * max_retries` bad batches in a row, the replica that reads them raises `StepFailed`, and the others
+    continue. If the loader is not prepared, ftkit skips a batch by setting its gradients to zero, so the
+    batch still affects the model's buffers.
+
+    **DiLoCo and LocalSGD** compare no norms. They drop a replica's update if it is not finite. If that
+    happens to one replica ten times in a row while its peers' updates are used, that replica raises this
+    error. If it reads its own data, which may be the cause, it raises `StepFailed` instead.
     """
 
 

@@ -69,8 +69,8 @@ class Manager(DeprecatedManagerNames):
     """The object through which a training process takes part in a fault-tolerant job.
 
     Each process (rank) creates one manager. A replica group is a set of ranks that join and fail together.
-    They either hold parts of one model, or each holds a copy of it. In the latter case, each rank counts as a
-    replica in averages, sums and gathers.
+    They either shard one model, or each holds a copy of it. If they hold copies, ftkit's averages, sums and
+    gathers take one value from each rank, as if each rank were a replica.
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
@@ -83,10 +83,10 @@ class Manager(DeprecatedManagerNames):
         state: the objects that a joining replica receives from its peers, by name. Any object with
             `state_dict` and `load_state_dict` is accepted, and so is a plain dict, which is updated in
             place. This argument replaces the two callbacks. See `register_state`.
-        config: what makes this experiment, as a mapping, a dataclass, an `argparse.Namespace` or Hydra's
-            configuration. ftkit compares it and the optimizers' options with those of the job and its
-            checkpoint, and refuses to resume after a change. Without it, ftkit guesses from the command.
-            See docs/sweeps.md.
+        config: the values that define this experiment, as a mapping, a dataclass, an `argparse.Namespace` or
+            Hydra's configuration. ftkit refuses to resume from a checkpoint that was written with other
+            values, or with other options of the optimizers. Without `config`, ftkit compares the command line
+            instead. See docs/sweeps.md.
         config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
         min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
@@ -163,30 +163,39 @@ class Manager(DeprecatedManagerNames):
     def epochs(self, number: int, *, start: int = 0) -> Iterator[int]:
         """Join the job, and yield the epoch numbers below `number`, beginning with the job's current epoch.
 
-        The code at the end of an epoch runs once per epoch, also across restarts and resumes. `number` is the
-        job's total, so a second loop continues the count. `start` is the first epoch of a new job, for a
-        script that has loaded a checkpoint of its own. For each form of loop, docs/loops.md has a table of
-        what a failed step undoes and repeats.
+        Use it in place of `range(number)`. `number` is the job's total, so a second loop continues the count.
+        If the script has loaded a checkpoint of its own, pass the epoch at which to continue as `start`.
+        docs/loops.md has a table of what a failed step undoes and repeats in each form of loop.
 
-        A replica that starts within an epoch runs the code before the data loop again. ftkit ignores
-        `add_param_group` there, and undoes other changes to the state from a copy in host memory, for which
-        the peers may have to wait. Beyond 2 GiB of state, a change to the largest tensors gets a warning
-        instead. Changes that follow a `next(iter(loader))` in that code are not undone.
+        **The code before the data loop** also runs on a replica that joins or resumes in the middle of an
+        epoch. The state that this replica has received already contains the effects of that code, so ftkit
+        keeps them from applying twice:
 
-        After a resume at the end of an epoch, the data loop runs for one uncommitted batch, so that its
-        variables exist. After a `break` from the data loop, a checkpoint resumes inside that loop.
+        * It ignores `add_param_group` there, and undoes other changes to the state. For that it copies the
+          state to host memory, and the peers may have to wait for the copy.
+        * It copies at most 2 GiB. If the code changes one of the largest tensors of a larger state, ftkit can
+          only warn.
+        * It does not undo changes that follow a `next(iter(loader))` in that code.
 
-        Without `planned_epochs`, an epoch takes more steps while a replica is absent. The schedulers that
-        ftkit has then wait at the last planned step of the last epoch, and one with `total_steps` also waits
-        outside of this loop. The length of a stream is known only after one pass. With a single pass, or with
-        lanes, only schedulers with `total_steps` wait, and ftkit warns.
+        That code may draw random numbers, such as a recommender's negative samples. A resumed job draws the
+        same ones as an uninterrupted job. A replica that joins draws the same ones as its peers if all have
+        the same seed, and otherwise new ones.
 
-        If a joining replica alone breaks out of this loop or of `steps` in an uncommitted iteration, it fails
-        as soon as it runs or saves a model, asks for the writer, or exits. Its launcher then restarts it.
+        **The code after the data loop** takes effect once per epoch, also across restarts and resumes. After
+        a resume at the end of an epoch, the data loop first runs for one uncommitted batch, so that variables
+        such as `loss` exist. If the script has left the data loop with `break`, a checkpoint from the code
+        after it resumes inside the data loop.
 
-        The code before the data loop may draw random numbers, such as a recommender's negative samples. A
-        resumed job draws the same ones as an uninterrupted job. A replica that joins draws those of its peers
-        if all have the same seed, and otherwise new ones.
+        **Schedulers.** Without a planned batch or `planned_epochs`, an epoch takes more steps while a replica
+        is absent, so a schedule could run past its end. ftkit therefore stops advancing its prepared
+        schedulers at the last planned step of the last epoch. A scheduler with `total_steps` stops at that
+        number, even outside of this loop. For a stream, ftkit knows the last planned step only after one pass
+        over the data. If the job makes a single pass, or uses `ftkit.Lanes`, ftkit can stop only the
+        schedulers with `total_steps`, and warns.
+
+        **Leaving the loop early.** A joining replica may break out of this loop, or out of `steps`, in an
+        iteration that was not committed, while its peers train on. ftkit then makes it fail as soon as it
+        runs or saves a model, asks for the writer, or exits. Its launcher restarts it.
         """
         if start > self._loops.script.epoch:
             self._loops.move_to({"epoch": start})
@@ -202,9 +211,11 @@ class Manager(DeprecatedManagerNames):
         for a script that has loaded a checkpoint of its own.
 
         With `count="iterations"`, the loop counts as `range` does. Its body may then make several updates,
-        as in a GAN or in PPO, or none, if all replicas skip a batch. A replica joins between two iterations,
-        whose end ftkit predicts from the last eight. Suppose that those have made at most three updates, and
-        a replica joins during one that makes five. Its fourth and fifth updates are then skipped.
+        as in a GAN or in PPO, or none, if all replicas skip a batch. A replica can join only between two
+        iterations. ftkit predicts where an iteration ends from the number of updates in the last eight, so a
+        join during an unusually long iteration cuts it short. For example, if the last eight have made at
+        most three updates, and a replica joins during one that makes five, the fourth and fifth updates are
+        skipped.
 
         Raises:
             FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.
@@ -225,8 +236,9 @@ class Manager(DeprecatedManagerNames):
         current state from its peers. The call needs no communication while the quorum is unchanged.
 
         The returned number is the same on all replicas, including one that has just healed. Compute
-        step-dependent values from this number, not from an earlier `current_step()`. A script may count on
-        from that number, so a replica that enters the job through this method does not rehearse.
+        step-dependent values from this number, not from an earlier `current_step()`. A script may keep that
+        number and count on from it. A replica that enters the job through this method therefore does not
+        rehearse (see `join`), because a rehearsal would give it an outdated number.
 
         Raises:
             Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
@@ -245,23 +257,24 @@ class Manager(DeprecatedManagerNames):
         no effect. It raises the same errors as `start_step`. The replica does not rehearse, so the script may
         compute its position from the state.
 
-        A rehearsal is one uncommitted step that a joining replica runs alone, on a copy of a member's state
-        (docs/joining.md). There is none in these cases:
+        A rehearsal is a trial step that a joining replica runs alone, on a copy of a peer's state, before it
+        joins (docs/joining.md). A replica does not rehearse in these cases:
 
-        * The script first calls this method, `start_step` or `average_metrics`, because it may keep the
-          position that it reads then. To rehearse, enter the job through `epochs`, `steps`, a loader,
-          `zero_grad()` or a framework. If the script keeps the first step number from one of those, set
-          `rehearse=False`.
-        * The job is waiting for this replica.
-        * The replica has made no copy. It makes none if the groups shard the model differently, with a custom
-          transport, or if the member is busy, for example with an evaluation.
+        * The script enters the job through this method, `start_step` or `average_metrics`. It may keep the
+          step number that it reads then, which would be outdated after a rehearsal. To rehearse, enter the
+          job through `epochs`, `steps`, a loader, `zero_grad()` or a framework. If your script keeps the
+          first step number that it gets from one of those, set `rehearse=False`.
+        * The job cannot train without this replica, and is waiting for it.
+        * The replica has no copy of the state. It makes none if the groups shard the model differently, if
+          the job has a custom transport, or if the peer is busy, for example with an evaluation.
 
-        If the job begins another epoch during the rehearsal, this replica runs the rest of the old epoch's
-        body once, and ftkit undoes the effects on the schedulers and on the dicts in `state`. If the job has
-        finished meanwhile, the replica exits with code 0.
+        The job moves on during a rehearsal. If it begins another epoch, the rehearsing replica runs the rest
+        of the old epoch's code once, and ftkit undoes the effects on the schedulers and on the dicts in
+        `state`. If the job finishes, the replica exits with code 0.
 
-        Each joiner rehearses for an hour or two after a replica was killed as hung, because that replica may
-        only have had a slow first step.
+        After a replica was killed because it seemed to hang, every replica that joins in the next hour or two
+        rehearses. The killed replica may only have had a slow first step, and a rehearsal gives such a step
+        the time that it needs.
         """
         self._driver.join(may_rehearse=False)
 
@@ -278,8 +291,9 @@ class Manager(DeprecatedManagerNames):
         then repeat the step.
 
         Between two steps, as after `optimizer.step()`, the call blocks, and covers the replicas of the last
-        step. If one of them fails, the tensor stays unchanged and `wait()` returns False. The call begins a
-        step only in a script whose first step it has begun.
+        step. If one of them fails, the tensor stays unchanged and `wait()` returns False. There is one
+        exception: if the script's first step began with this call, as in a loop without any of ftkit's
+        wrappers, a call between two steps begins the next step.
 
         Raises:
             ConfigError: the tensor is in host memory, but the process group is NCCL.
@@ -299,11 +313,12 @@ class Manager(DeprecatedManagerNames):
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
         If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
-        group, call it on every rank with `by_all_ranks=True`. Otherwise the call covers only the same rank of
-        each group, and a failure between steps also makes the call return the numbers unaveraged.
+        group, call it on every rank with `by_all_ranks=True`. Without that argument, rank 0 of each group
+        averages only with rank 0 of the other groups, and so on. Such a call also returns the numbers
+        unaveraged if a replica fails between steps.
 
-        If the replicas block in different collective calls, ftkit warns and repeats the step after half a
-        second.
+        If one replica waits in this call while another waits in a different collective, ftkit warns and
+        repeats the step after half a second.
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         with self._driver.channel() as channel:
@@ -312,11 +327,10 @@ class Manager(DeprecatedManagerNames):
     def barrier(self) -> None:
         """Wait until all ranks of all live replicas have made this call; it replaces `dist.barrier`.
 
-        Before the loop, the call waits for the replicas that start together, and does not join the job. A
-        replica that starts into a running job waits only for its own ranks.
-
-        A missing replica delays the first such call by `join_timeout`, and the first step does not wait for
-        it again.
+        Before the training loop, the call waits for the replicas that start together, and does not join the
+        job. If one of them is missing, the first such call waits `join_timeout` for it, and the first step
+        does not wait for it again. A replica that starts while the job is already training waits only for its
+        own ranks.
         """
         if self._driver.closed:
             return
@@ -328,19 +342,26 @@ class Manager(DeprecatedManagerNames):
     def broadcast(self, value: T) -> T:
         """Return the value that the first rank of the first replica has passed; it replaces `dist.broadcast`.
 
-        All ranks must call this method at the same place. Each passes a usable value and no placeholder,
-        because another replica's value is chosen if the first replica dies. A value consists of numbers,
-        strings, paths, tensors and containers of them, and has at most 256 KiB when compressed. A tensor is
-        returned on the argument's device, but tensors in containers are returned on the CPU.
+        All ranks must call this method at the same place. Each must pass a usable value, and not a
+        placeholder such as None, because another replica's value is chosen if the first replica dies. A value
+        consists of numbers, strings, paths, tensors and containers of them, and has at most 256 KiB when
+        compressed. A tensor is returned on the argument's device, but tensors in containers are returned on
+        the CPU.
 
-        Before the replica has joined, the call waits as `barrier` does. A replica that starts into a running
-        job gets the value of the same call at the job's start. After the loss of all replicas, a new value is
-        chosen. With LocalSGD and DiLoCo, the call works only before the join.
+        Before the replica has joined, the call waits as `barrier` does. A replica that starts while the job
+        is already training gets the value that the same call returned at the job's start. After all replicas
+        have failed, a new value is chosen. With LocalSGD and DiLoCo, the call works only before the join.
 
-        Each rank gets its own value back in a step that has failed, and while `iteration_counts()` is False.
-        It also does so, with a warning, if the peers are elsewhere, as when a joining replica repeats the
-        code before an epoch's data loop. Keep the result in a dict in `state`, which ftkit then corrects. If
-        a value decides about the collectives of a sharded group, also broadcast it within that group.
+        In three cases, the call reaches no peer, and each rank gets its own value back:
+
+        * The current step has failed.
+        * `iteration_counts()` is False.
+        * The peers are at another place in the script, as when a joining replica repeats the code before an
+          epoch's data loop. ftkit warns about this case.
+
+        To be safe in those cases, keep the result in a dict in `state`, so that ftkit replaces it with the
+        job's value. If the value decides which collectives a sharded group runs, also broadcast it within
+        that group, so that its ranks always agree.
 
         Raises:
             ConfigError: the chosen value is too large, or would need pickle. All ranks raise this error.
@@ -427,9 +448,16 @@ class Manager(DeprecatedManagerNames):
     def iteration_counts(self) -> bool:
         """Return whether the job can keep what the script does in this iteration of its loop.
 
-        The result is False in a rehearsal, in the uncommitted batch after a resume at the end of an epoch,
-        in the rest of an epoch that the job has left, and in the trial of `ftkit.parts`. An adapter should
-        then not log, decide or retry. An iteration that counts may still fail; `on_abort` reports that.
+        The result is False whenever the script runs code whose effects ftkit will discard. An adapter for a
+        framework should then not log, make decisions such as stopping early, or retry the step. There are
+        four such cases:
+
+        * A joining replica rehearses a step (see `join`).
+        * The data loop runs its one uncommitted batch after a resume at the end of an epoch.
+        * This replica runs the rest of an epoch that its peers have already finished.
+        * `ftkit.parts` runs a batch an extra time in the job's first step, as a trial.
+
+        A result of True does not mean that the step will succeed. `on_abort` reports a failed step.
         """
         step = self._engine.step
         is_trial = step.passes.planned.in_trial or step.passes.planned.has_summed_trial
@@ -448,18 +476,21 @@ class Manager(DeprecatedManagerNames):
         Sections may be nested. An inner section without `timeout` keeps the outer limit.
 
         Outside of sections, a replica that hangs between steps is killed after ten times the `timeout`
-        setting, or after `hang_grace` if that is later. The only live replica with the state is killed only
-        when `progress_timeout` or a section's `timeout` expires. Restarted replicas wait for its state for
-        ten times the `timeout` setting, or for the section's limit if that is longer. `ftkit evict --force`
-        ends that wait.
+        setting, or after `hang_grace` if that is later.
+
+        If the hung replica is the only live one with the state, it is killed only when `progress_timeout` or
+        a section's `timeout` expires. Restarted replicas wait for its state meanwhile. They give up after ten
+        times the `timeout` setting, or after the section's limit if that is longer. `ftkit evict --force`
+        ends that wait at once.
 
         Hang detection has these further limits:
 
         * No peer waits for a replica that rehearses before its join, so only `progress_timeout` or a
           section's `timeout` ends a hang there.
-        * Peers that wait in `average_metrics` between steps notice a hang up to `heal_timeout` later.
-        * A hang on another node than the keeper's always gets the longer limit, because the keeper sees only
-          its own node's ranks.
+        * If the peers wait in `average_metrics` between steps, they notice a hang up to `heal_timeout` later
+          than usual.
+        * In a replica that spans several nodes, ftkit can inspect only the ranks on the first node. A hang on
+          another node therefore always gets the longer limit, as if it were between steps.
         * A signal handler that hangs during the launch of an NCCL collective is never noticed.
         * A debugger's breakpoint looks like a hang, so raise `hang_grace` to debug a replica of a job.
 
@@ -476,9 +507,10 @@ class Manager(DeprecatedManagerNames):
 
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
 
-        Prefer `steps` to a loop over `while manager.current_step() < total`. That loop begins a step before a
-        checkpoint is loaded, so ftkit discards the step if it could be one too many. A loop that tests its
-        limit only at the bottom can still train one extra step after a resume.
+        Prefer `steps` to a loop over `while manager.current_step() < total`. That loop tests its limit before
+        ftkit has loaded the checkpoint, so it begins a step even if the checkpoint already has all steps.
+        ftkit discards such a step if it could be one too many. A loop that tests its limit only at the bottom
+        can still train one extra step after a resume.
         """
         self._loops.note_read()
         return self._driver.current_step()
@@ -496,10 +528,13 @@ class Manager(DeprecatedManagerNames):
         The result covers the whole job, including the time before this replica started. It is None until this
         replica has committed two steps since it joined. The call needs no communication.
 
-        An interrupted step counts as productive for its usual duration. During a stall the goodput falls, but
-        the time gets a cause only after the next step. The loss of all hosts can misattribute one
-        `stats_interval`. The totals start from zero when a finished job trains again, when a new run starts
-        at step 0, and after `ftkit delete`.
+        The totals survive restarts. They start from zero when a finished job trains again, when a new run
+        starts at step 0, and after `ftkit delete`. The figures have three limits:
+
+        * If a fault lengthens a step that is then committed, the step's usual duration counts as productive.
+        * While the job stalls, the goodput falls, but the time lost is assigned to a cause only after the
+          next step.
+        * If all hosts fail at once, up to one `stats_interval` may be assigned to the wrong cause.
         """
         totals = self._engine.meter.totals()
         return None if totals is None else totals.goodput()
@@ -572,7 +607,7 @@ class Manager(DeprecatedManagerNames):
     def data_parallel_rank(self) -> int:
         """Return the index of this rank's copy of the model in the current step; it replaces DDP's rank.
 
-        If the ranks of a group hold parts of one model, the result is `participating_rank()`.
+        If the ranks of a group shard one model, the result is `participating_rank()`.
         """
         return self._standing.place()[0]
 
@@ -591,8 +626,10 @@ class Manager(DeprecatedManagerNames):
     def writer(self) -> StoredWriter:
         """A replacement for `rank == 0` that a script may store, as in `is_main = manager.writer`.
 
-        Each test, such as `if is_main:`, calls `is_checkpoint_writer`. The result of `not is_main` or of
-        `is_main and x` must not be stored. `manager.writer.only(create)` opens a logger on each writer.
+        The writer's role moves to another replica if the writer dies, so the value is not a plain bool. Each
+        test, such as `if is_main:`, asks `is_checkpoint_writer` again. Do not store the result of
+        `not is_main` or of `is_main and x`, because that result would not follow the role.
+        `manager.writer.only(create)` opens a logger on whichever rank is the writer.
         """
         duty = self._engine.writer
         writer = StoredWriter(self.is_checkpoint_writer, has_successor=lambda: duty.committed)
@@ -606,7 +643,8 @@ class Manager(DeprecatedManagerNames):
         during a validation, another one takes over.
 
         Before the loop, the first call waits for the planned replicas, for at most `join_timeout`. A replica
-        that starts into a running job gets False there, although it may become the writer later.
+        that starts while the job is already training gets False before its loop, although it may become the
+        writer later.
         """
         self._loops.note_writer_query()
         if self.settings.group_rank == 0 and self._writes_before_loop():
@@ -638,27 +676,32 @@ class Manager(DeprecatedManagerNames):
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
 
-        The seed depends only on `base`, the `replica_id` and the rank within the group, so it is the same in
-        every run. Call this after the model is built. With a constant `base`, a restarted replica repeats its
-        earlier random numbers. To avoid that, call `manager.seed(base + manager.start_step())`, which
-        also replaces the generators that a checkpoint has restored. Use a separate generator
-        for numbers that must be equal on all replicas.
+        Call this after the model is built. The seed depends only on `base`, the `replica_id` and the rank
+        within the group, so it is the same in every run. For numbers that must be equal on all replicas, use
+        a separate generator. With a planned batch, ftkit seeds each batch itself, and `base` only sets the
+        job's seed.
 
-        If the script creates one random iterator before its loop, make that call first, after
-        `ftkit.prepare`. The replica then joins without a rehearsal. The call also gives new numbers to a run
-        that branches from a checkpoint.
+        **Restarts.** With a constant `base`, a restarted replica repeats its earlier random numbers. To avoid
+        that, call `manager.seed(base + manager.start_step())`. That call also replaces the generators that a
+        checkpoint has restored, so it gives new numbers to a run that branches from a checkpoint. If the
+        script creates one random iterator before its loop, make the call after `ftkit.prepare` and before it
+        creates the iterator. The replica then joins without a rehearsal.
 
-        A checkpoint holds each rank's global generators, and those that `state` refers to. They are restored
-        when the first step begins. A replica with a new `replica_id` gets a new seed, and a joining replica
-        keeps the script's global seeds, unless the head of an epoch draws from them. Such a generator, or one
-        in `state`, stays equal on all replicas if it was equal, and otherwise gets a new seed on the joining
-        replica. Within `optimizer.step()`, all replicas draw the same numbers.
+        **Resumes.** A checkpoint holds each rank's global generators, and the generators in `state`. They are
+        restored when the first step begins. A replica whose `replica_id` is not in the checkpoint gets a new
+        seed. In three cases, a resumed job draws other numbers than an uninterrupted one:
 
-        A resume does not continue the numbers exactly in these cases:
-
-        * The loop draws between two steps outside of a head, or seeds a generator only in its first step.
+        * The loop draws random numbers between two steps, other than in the code before an epoch's data loop.
+          Or it seeds a generator only in its first step.
         * A loader that ftkit does not divide shuffles with the same global generator that dropout uses.
         * DiLoCo or LocalSGD wrote the checkpoint in the background.
+
+        **Joins.** A joining replica keeps the seeds that the script has given to its global generators. ftkit
+        changes only the generators in `state`, and a global generator from which the code before an epoch's
+        data loop draws. If such a generator was equal on all replicas, the joining replica receives its
+        state. Otherwise the joining replica gives it a new seed.
+
+        Within `optimizer.step()`, all replicas always draw the same numbers.
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
@@ -725,25 +768,27 @@ class Manager(DeprecatedManagerNames):
         """Write a checkpoint to `checkpoint_dir`, and return True if the current step is now saved.
 
         Between two steps, the call blocks until the checkpoint is complete. If all replicas call it at the
-        same step, each writes a part of the checkpoint. One replica may also call it alone, but all ranks of
+        same step, each writes a share of the checkpoint. One replica may also call it alone, but all ranks of
         that replica must make the call. A storage error is logged, and the result is False.
 
         With `wait=False`, the call returns False at once, and all replicas write the checkpoint in the
         background after the next committed step. The call always behaves like this within a step, in a hook,
         and with LocalSGD or DiLoCo.
 
-        After the data loop of an epoch of `epochs`, the checkpoint resumes with the next epoch, unless the
-        script has broken out of that loop.
+        If you call this within `epochs`, after the data loop, the checkpoint resumes with the next epoch.
+        That does not hold if the script has left the data loop with `break`.
 
-        ftkit also saves when the script calls `sys.exit` with 0, 75 or 143, but not with another code. Python
-        shows ftkit the code only in some places, such as inside `with manager:` or a `Trainer`. Elsewhere
-        ftkit saves after any `sys.exit`, but deletes no older checkpoint, and warns when it resumes from that
-        state.
+        **Saving at an exit.** ftkit also writes a checkpoint when the script exits through `sys.exit` with
+        the code 0, 75 or 143. Another code means a failure, so ftkit does not save. However, ftkit can see
+        the code only in some places, such as inside `with manager:` or a `Trainer`. Elsewhere it saves after
+        any `sys.exit`. It then keeps all older checkpoints, and warns when the job resumes from the new one.
 
-        A job deletes only the checkpoints from which its state descends. The host memory for the copy of the
-        state stays allocated between checkpoints. The kernel can reclaim it, except for the pinned memory
-        that GPU tensors need. After a kill, the next start may watch the directory for five seconds, to
-        confirm that no other job uses it.
+        **The directory.** A job deletes only its own earlier checkpoints, and those of the runs from which it
+        has resumed. After a kill, the next start may watch the directory for five seconds, to confirm that no
+        other job uses it.
+
+        **Memory.** ftkit copies the state to host memory before it writes, and keeps that memory for the next
+        checkpoint. The kernel can reclaim it, except for the pinned memory that GPU tensors need.
 
         Raises:
             ConfigError: `checkpoint_dir` is not set.
@@ -820,20 +865,29 @@ class Manager(DeprecatedManagerNames):
         is being handled. If a replica with the same `run_id` restarts later, it sees that record and exits
         instead of training again.
 
-        The end of the script has the same effect. `sys.exit()` has it only after `epochs`, `steps` or an
-        `ftkit.DataLoader` has ended. A replica ignores the record if its script has loaded a checkpoint of a
-        later step, or of the final step if the replica was started by hand.
+        Reaching the end of the script has the same effect as this call. `sys.exit()` has that effect only
+        after a loop over `epochs`, `steps` or an `ftkit.DataLoader` has ended.
 
-        If the writer fails after its loop, its restart raises `FailedAfterTraining`, unless it can resume
-        from a checkpoint. A lone replica knows that its loop has ended only from `epochs`, `steps` or
-        `ftkit.DataLoader`, or if it calls `is_checkpoint_writer()` after a `break` from one of the first two.
-        After any other loop, call this method before you save, or a failed save repeats the training.
+        A restarted replica ignores the record if its script has itself loaded a checkpoint of a later step. A
+        replica that was started by hand also ignores it if its script has loaded a checkpoint of the final
+        step.
 
-        A replica with work left continues after a peer has finished, if it has trained without interruption
-        for at least as long as that peer. With DiLoCo and LocalSGD, each replica decides for itself how long
-        it trains. A replica that has rejoined in an inner loop may attempt extra steps. ftkit discards them,
-        and raises `AlreadyFinished` after `3 * max_retries` of them. `with Manager(...)` suppresses that
-        exception.
+        **Failures after the loop.** If the writer fails after its loop, for example while it saves the model,
+        its restart raises `FailedAfterTraining`, unless it can resume from a checkpoint. For that, ftkit must
+        know that the loop had ended. In a job with a single replica, it knows that only in these cases:
+
+        * A loop over `epochs`, `steps` or an `ftkit.DataLoader` has run to its end.
+        * The script has left `epochs` or `steps` with `break`, and has then called `is_checkpoint_writer()`.
+
+        After any other loop, call this method before you save. Otherwise a failed save makes the restarted
+        replica repeat the training.
+
+        **Replicas that finish at different times.** Suppose that a peer has finished, while this replica's
+        loop has steps left. If this replica has trained without interruption for at least as long as that
+        peer, it continues. Otherwise its loop is probably behind because it has rejoined, for example within
+        an inner loop. ftkit then discards its extra steps, and raises `AlreadyFinished` after
+        `3 * max_retries` of them. `with Manager(...)` suppresses that exception. With DiLoCo and LocalSGD,
+        each replica decides for itself how long it trains.
         """
         self._engine.shutdown()
 

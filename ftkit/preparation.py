@@ -78,75 +78,103 @@ def prepare(
             for batch in loader:
                 ...
 
-    A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or frozen. An optimizer is
-    wrapped in `ftkit.Optimizer`, and a `GradScaler` is replaced with ftkit's, also within a holder such as
-    timm's `NativeScaler`. The script steps its schedulers itself. Each update of a torchmetrics metric covers
-    all ranks, so all must make it.
+    **Models and optimizers.** A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or
+    frozen. An optimizer is wrapped in `ftkit.Optimizer`. A `GradScaler` is replaced with ftkit's, even if it
+    is inside another object, such as timm's `NativeScaler`. The script keeps stepping its schedulers itself.
+    A prepared torchmetrics metric combines the values of all ranks in each update, so all ranks must update
+    it together.
 
-    A loader yields this rank's batches from the job's position on, and yields a batch again if its step has
-    failed. With a `DistributedSampler`, these are DDP's batches. Otherwise the loader's batches are dealt out
-    in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches. A
-    loader may also be prepared in the body of `manager.epochs`, and then serves for that epoch.
+    **Loaders.** A prepared loader yields this rank's batches, and continues at the job's position in the
+    data. If a step fails, the loader yields that step's batch again. Under `torch.no_grad()`, every rank gets
+    all batches, and no step begins. You may also prepare a new loader within `manager.epochs`, which then
+    serves for that epoch only.
 
-    If a group has several ranks, all must prepare the loader together, because they compare a few of its
-    batches. Where the script has given each rank its own share, that rank gets all batches of its loader, as
-    under DDP. Such a job must be one replica group. A loader that is prepared within an epoch is compared at
-    its first training batch, so a share needs `divided=True` if the script reads its length before that.
+    With a `DistributedSampler`, the ranks get the same batches as under DDP. Without one, the ranks take the
+    loader's batches in turn, in the order that the first rank's sampler gives. If the loader reads a stream
+    (an `IterableDataset`), each rank reads all of it, and keeps only its own batches.
 
-    These rules apply to less common loaders and samplers:
+    At the end of the data, there may be no batch left for a rank. That rank runs a copy of another batch.
+    Without a planned batch, the copy's gradient gets a weight of zero.
 
-    * Without a `DistributedSampler`, each epoch has the first rank's order, whatever the seeds. A joining
-      replica adopts a peer's state of a global generator from which the sampler draws.
-    * Outside of `manager.epochs`, ftkit calls `set_epoch` with the job's epoch. The script's first call then
-      sets the number of the first epoch, and its later calls have no effect.
-    * A joining replica iterates once per missed epoch over a custom sampler or a stream that has no
-      `set_epoch`.
-    * A sampler may be endless. If it has a `__len__`, a joining replica replays only its indices. Otherwise
-      it counts as a stream. A subclass of `DistributedSampler` with its own `__iter__` runs once per planned
-      rank.
-    * An overridden `__iter__` of the loader must yield one batch for each batch of the sampler. Batches
+    **Data that the script has already divided.** A script may give each rank its own share of the data, for
+    example by slicing the dataset. Each rank then gets all batches of its own loader, as under DDP. Such a
+    job must be one replica group.
+
+    * To find out whether the data is divided, the ranks of a group compare a few batches. All of them must
+      therefore call `prepare` together. The comparison draws up to 131,072 indices from the sampler, up to
+      three times. Pass `divided` to skip it.
+    * A loader that is prepared within an epoch is compared only at its first training batch. If its data is
+      divided and the script reads `len(loader)` before that, pass `divided=True`.
+    * The shares may have different lengths. An epoch lasts as long as the longest share, and the other ranks
+      add no gradient in its last steps.
+    * A resume restores the order of each rank's share. If the number of ranks has changed, ftkit warns, and
+      continues at the same fraction of the epoch.
+
+    Most scripts need none of the remaining rules.
+
+    **Epochs and order.**
+
+    * Outside of `manager.epochs`, ftkit calls the sampler's `set_epoch` itself, with the job's epoch. The
+      script's first call of `set_epoch` only sets the number of the first epoch, and its later calls have no
+      effect.
+    * A custom sampler or a stream may have no `set_epoch`. A joining replica then iterates over it once for
+      each epoch that it has missed, so that it reaches the same order as its peers.
+    * If a sampler draws from a global random generator, a joining replica takes that generator's state from a
+      peer.
+    * `next(iter(loader))` before the loop does not move the position in the data, but it joins the job. To
+      look at a batch inside the loop, or before the model is prepared, make that call under
+      `torch.no_grad()`.
+    * `len(loader)` usually counts this rank's batches. Under `torch.no_grad()`, it counts all batches if the
+      script has evaluated on that loader in this epoch. It also does so if training has begun, and the script
+      has never trained on that loader.
+
+    **Less common samplers.**
+
+    * A sampler may be endless. If it has a `__len__`, a joining replica replays only its indices, and loads
+      no old samples. Without a `__len__`, it is treated as a stream.
+    * If a subclass of `DistributedSampler` has its own `__iter__`, ftkit runs that method once for each
+      planned rank.
+    * Such a subclass may fix its sizes in its constructor, as many bucket samplers do. If you have created it
+      with `num_replicas=1`, ftkit cannot reproduce DDP's batches. It warns, and gives the sampler's own
+      batches to the ranks in turn. If the sampler reads `self.rank` in `__iter__`, pass
+      `num_replicas=manager.planned_world_size, rank=0` to get DDP's batches.
+
+    **Less common loaders.**
+
+    * If you override the loader's `__iter__`, it must yield one batch for each batch of the sampler. Batches
       arrive in order even with `in_order=False`.
-    * A prefetching wrapper counts as a stream. With several replicas, its `DistributedSampler` needs
-      `num_replicas=1, rank=0`. A script that discards its first batch looks like such a wrapper, so it needs
-      `manager.epochs` and a loader with a length. In such a loop, an unprepared wrapper only gets a warning
-      until the data ends.
-    * A generator can be read only once, so all ranks read it with the first rank's global random states, and
-      it counts as a share if their first batches have no sample in common. With `divided=True`, each rank
-      keeps its own random states.
-    * `next(iter(loader))` before the loop does not move the position, but joins the job. To look at a batch
-      inside the loop, or before the model is prepared, make that call under `torch.no_grad()`.
-    * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position. Keep other
-      streams and samplers out of your own checkpoints. With `generator=`, its shuffle may differ from that
-      under DDP, because ftkit draws the workers' seed first.
-    * A rank without a batch runs a copy of another one, with a weight of zero. With gradient accumulation or
-      several loaders, that copy can share a step with real batches. It then counts, as padding does under
-      DDP. With lanes, it counts only if the script draws it ahead, or together with another loader's batch.
-      If optimizers take turns, the copy counts in all updates but the first.
-    * If a replica dies between two updates on its batch, the survivors undo and repeat the iteration.
-    * If a stream without lanes has changed, a resume warns. It refuses the stream if several replicas had
-      read the same first epoch.
+    * A wrapper that prefetches batches is treated as a stream. With several replicas, the
+      `DistributedSampler` inside it needs `num_replicas=1, rank=0`.
+    * A script that discards its first batch looks to ftkit like a prefetching wrapper that was not prepared,
+      which is an error. To avoid that error, use `manager.epochs` and a loader with a length. ftkit then only
+      warns about such a wrapper, until the data ends.
+    * A Python generator can be read only once, so the ranks cannot compare its batches in advance. They all
+      read it with the first rank's global random states. If their first batches have no sample in common, the
+      data counts as divided. With `divided=True`, each rank keeps its own random states.
+    * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position, so you may save
+      it in your own checkpoints. Leave other streams and samplers out of those. If you pass `generator=`,
+      that loader may shuffle differently than under DDP, because ftkit draws the workers' seed first.
+    * If a stream without `ftkit.Lanes` has changed since the checkpoint, a resume warns. If several replicas
+      had read the same first epoch from it, the change cannot be due to chance, so ftkit refuses the stream.
 
-    While the script evaluates under `torch.no_grad()`, `len(loader)` counts all batches for a loader that it
-    has evaluated in this epoch. Once training has begun, it also does so for a loader on which the script has
-    never trained.
+    **Steps with several batches or updates.**
 
-    A subclass of `DistributedSampler` may fix its sizes in its constructor, as many bucket samplers do. With
-    `num_replicas=1`, ftkit then deals out that sampler's own batches instead of DDP's, and warns. If it reads
-    `self.rank` in `__iter__`, pass `num_replicas=manager.planned_world_size, rank=0` to get DDP's batches.
-
-    Data shares may have different lengths. An epoch lasts as long as the longest, and the other ranks add no
-    gradient in its last steps. A resume restores the order of each rank's share. With another number of
-    ranks, it warns and continues at the same fraction of the epoch.
-
-    The comparison of the ranks' loaders draws up to 131,072 indices from a sampler, up to three times.
+    * With gradient accumulation or several loaders, the copied batch at the end of the data can share a step
+      with real batches. Its gradient then counts, as the padding of a `DistributedSampler` does under DDP.
+      With `ftkit.Lanes`, that happens only if the script draws the copy in advance, or together with another
+      loader's batch.
+    * If several optimizers take turns on one batch, as in a GAN, the copied batch counts in all updates but
+      the first. If a replica dies between two such updates, the survivors undo the iteration and repeat it.
 
     Args:
         manager: the manager of this replica.
         objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
-            batches. None is returned as it is, and a single object without a tuple.
+            batches. An argument that is None is returned unchanged. A single object is returned by itself,
+            and not in a tuple.
         tensor_parallel: the number of consecutive ranks of a group that read the same batches.
         divided: whether the script has already divided these loaders among the ranks of the group. By
-            default, ftkit measures that, and asks for this argument if it cannot tell.
+            default, ftkit finds that out by comparing the ranks' batches, and asks for this argument if it
+            cannot tell.
         ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
 
     Raises:

@@ -68,9 +68,10 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
     Args:
         token: the shared secret, which is sent with every request. For a secret that is known only later,
             pass a callable; all requests are refused while it returns an empty string.
-        hides_token: whether to send each source a substitute that works only at that source's address, and
-            to accept data only from a source that proves that it knows the token. The sources need this
-            option too, and must be named by their `address`. They still accept the token.
+        hides_token: whether to keep the token off the network. A fetch then sends each source a substitute
+            that works only at that source's address, and accepts data only from a source that proves that it
+            knows the token. The sources need this option too, and you must pass their exact `address` to
+            `fetch`. Such a source still accepts the token itself from other clients.
         bind, port: the address to listen on; port 0 picks a free port.
         advertise: the host name or `host:port` at which peers reach this process, if it differs from `bind`.
         streams: the number of connections of one fetch, spread over its sources. Each source gets at least
@@ -288,7 +289,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         If a source has not published anything yet, the call waits for it. A source that has published a
         different version is not used.
 
-        Several processes that download the same version at once can get parts of it from each other. To
+        Several processes that download the same version at once can get chunks of it from each other. To
         enable that, pass all of their addresses as `joiners`. The others may then read from the tensors of
         `into`, even after this call returns, until you call `withdraw`.
 
@@ -318,7 +319,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         progress: Callable[[Progress], None] | None = None,
         reuse: bool = False,
     ) -> object:
-        """Receive this rank's part of a sharded state into `into`, resharding it if necessary.
+        """Receive this rank's shard of a sharded state into `into`, resharding it if necessary.
 
         `shards` has one entry for each rank of the sending replica. Each entry lists the addresses of the
         processes that hold that rank's shard.
@@ -346,7 +347,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
     ) -> tuple[str, list[str]]:
         """Download the tensors that a source has passed to `offer`, while the source keeps using them.
 
-        Each tensor is written to the flat uint8 tensor of the same name and size in `into`. Only the parts
+        Each tensor is written to the flat uint8 tensor of the same name and size in `into`. Only the chunks
         that differ are sent. `before_write` is called before `into` is first modified.
 
         The source may change its tensors at any time, so the copy may be outdated. The copy still saves time,
@@ -355,10 +356,12 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         Return the id of the source's offer, and the names of the tensors that now match. To skip an offer
         that was already copied, pass its id as `unless`.
 
-        With `verify=False`, a tensor that changes during the download is accepted as it was read. `pieces`
-        gives for each name the numbers of the `chunk_bytes` pieces to download without any comparison.
-        On a GPU, those are written on a stream of their own, so wait for your own writes to `into` first.
-        `paced` leaves room on the network for other traffic.
+        With `verify=False`, a tensor that changes during the download is accepted as it was read. With
+        `paced`, the download leaves room on the network for other traffic.
+
+        `pieces` maps a tensor's name to the numbers of the chunks to download, each of `chunk_bytes` bytes.
+        Those chunks are downloaded without any comparison. On a GPU, they are written on a stream of their
+        own, so wait for your own writes to `into` first.
         """
         self._pool.reserve(_READY_THREADS)
         settings = replace(self._settings(deadline_s, progress, False), stream=None, to_device=False)

@@ -39,7 +39,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     A step that fails changes nothing, and its batches are drawn again. Count epochs with
     `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the job's current
-    epoch. `num_processes` counts the ranks of all replicas in the quorum. See docs/transformers.md.
+    epoch. With the planned batch, `num_processes` is the planned number of ranks. Without it, `num_processes`
+    counts the ranks of all replicas that are training. See docs/transformers.md.
 
     Args:
         arguments: the positional arguments of Accelerate's class.

@@ -46,7 +46,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
 
     All replicas must call this at the same places of a step. They may have different numbers of rows.
     Training minimizes the average of the replicas' losses, with exact gradients. Each replica may therefore
-    compute the loss of the whole batch, as above, or only of its own part: `images[own]` against all `texts`.
+    compute the loss of the whole batch, as above, or only of its own rows: `images[own]` against all `texts`.
     At the end of the data, a rank may have no samples left and get a filler batch. Such a rank adds no rows.
     If a replica dies, each survivor gets copies of its own rows as the result, and the step is repeated.
 

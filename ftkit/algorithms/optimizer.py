@@ -89,9 +89,10 @@ class Optimizer(torch.optim.Optimizer):
     calls of separate wrappers, do not run an `allreduce` or a forward pass in training mode, because either
     would begin a new step.
 
-    The script steps a scheduler that it has passed to `ftkit.prepare`, whereas this class steps its
-    `schedulers` after each committed update. For a scheduler that follows epochs or a metric, call
-    `register_scheduler(schedule, every_step=False)`, and step the scheduler yourself.
+    This class steps the `schedulers` that you pass to it after each committed update, so the script must not
+    step them. That differs from a scheduler that you pass to `ftkit.prepare`, which the script steps itself.
+    For a scheduler that follows epochs or a metric, call `register_scheduler(schedule, every_step=False)`,
+    and step the scheduler yourself.
 
     For mixed precision, use `ftkit.GradScaler`. An infinity in one replica's gradients appears in the
     average, so all replicas skip the update. The step still counts as committed.
@@ -233,10 +234,12 @@ class Optimizer(torch.optim.Optimizer):
         A joining replica receives its peers' state during this call. Before the call, `current_step()` may
         therefore differ between replicas.
 
-        Several optimizers may share a step. If another optimizer has applied its update but this one has not,
-        the call does not begin a new step. Neither does it with a prepared loader, `manager.epochs` or
-        `manager.steps`, which begin the steps themselves, or after the update in a loop over
-        `ftkit.DataLoader`.
+        The call does not begin a new step in these cases:
+
+        * Several optimizers share the step, and another one has applied its update while this one has not.
+        * The loop uses a prepared loader, `manager.epochs` or `manager.steps`, which begin the steps
+          themselves.
+        * The loop runs over `ftkit.DataLoader`, and the call comes after the update.
         """
         begins = not self._saves_or_loads()
         if begins and self._passes.has_loop:

@@ -1,7 +1,8 @@
 """Decide when a replica group takes a snapshot, which host keeps a copy, and which snapshot it resumes from.
 
-A snapshot is a checkpoint whose files stay on the group's hosts. Each rank writes one *part*, except that a
-host's ranks write one together if they hold copies of the model. The module has no clock, I/O or threads.
+A snapshot is a checkpoint whose files stay on the group's hosts. Each rank writes one *piece*, except that a
+host's ranks write one together if they hold copies of the model. The names in the code call a piece a `part`.
+The module has no clock, I/O or threads.
 """
 
 from __future__ import annotations
@@ -139,7 +140,7 @@ def objections(found: Sequence[Found], ranks: int, stored: Version) -> dict[Vers
         missing = set(range(ranks)) - parts_by_rank(parts, version).keys()
         if missing:
             problems = (one.problem for one in parts if one.part in missing)
-            result[version] = next(problems, f"no host has the part of rank {min(missing)}")
+            result[version] = next(problems, f"no host has the piece of rank {min(missing)}")
         elif {r for one in parts if one.starts >= MOST_STARTS for r in one.ranks} >= set(range(ranks)):
             result[version] = f"{MOST_STARTS} starts have loaded it, and none has reached the next snapshot"
         else:

@@ -129,6 +129,9 @@ class MicroBatches:
 class DataLoader:
     """A data loader that divides the samples of each step among the replicas that are alive.
 
+    It does not work with the planned batch. If you can use `planned_world_size`, pass torch's `DataLoader` to
+    `ftkit.prepare` instead.
+
     Each iteration begins a step and yields its batch. If the step fails, the same samples are yielded again,
     split among the current replicas. The loop ends when all epochs have been trained on. Inside
     `manager.epochs`, it ends with the step that completes the epoch. Calling `iter()` in the middle of a step
@@ -144,13 +147,15 @@ class DataLoader:
                 (model(batch).mean() * loader.loss_scale).backward()
             optimizer.step()
 
-    A batch that is not followed by a backward pass counts as left out (see below). The exception is a script
-    that combines several batches into one backward pass in every step.
+    Run a backward pass for each batch, or ftkit treats the batch as left out (see below). You may instead
+    combine several batches into one backward pass, if you do so in every step and use `accumulate`. Without
+    `accumulate`, you can accumulate by hand: draw several batches, and use `no_sync()`.
 
     With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
     With fewer replicas, each replica takes more batches. If a replica dies, the survivors repeat the step
     with all of the step's samples. The learning rate therefore needs no adjustment, and the weights equal
-    those of a run without faults, up to rounding.
+    those of a run without faults, up to rounding. That does not hold with dropout, random augmentation or
+    BatchNorm, whose results depend on which replica takes a sample.
 
     **Left-out batches.** A script may catch an exception on one replica and continue with the next batch. All
     replicas then repeat the step with the same samples. If a replica leaves out a batch three times in a row,
@@ -163,19 +168,22 @@ class DataLoader:
     more than `max_retries` steps or batches in a row exits with its error. With `checkpoint_dir`, it first
     saves the last committed step, unless its peers continue.
 
-    **Several updates per batch.** If prepared optimizers take turns inside `manager.epochs` or a counted
-    iteration, a failed update undoes the others, and the batch is drawn again. In any other loop, the batch
-    is drawn again only if its first update fails, and no update is undone.
+    **Several updates per batch.** Several prepared optimizers may take turns on one batch, as in a GAN.
+    Inside `manager.epochs` or `manager.steps(count="iterations")`, a failed update then undoes the earlier
+    ones, and the batch is drawn again. In any other loop, the batch is drawn again only if its first update
+    fails, and no update is undone.
 
-    **Differences from torch's loader.** The shuffled order is not that of torch's `DistributedSampler`. A
-    batch can span two epochs, so only the very last one can be short, and it never has exactly one sample,
-    which BatchNorm would reject. `len()` counts the iterations of all `epochs`, or else of one, for the
-    current number of replicas. Streams, samplers, `drop_last=True` and `persistent_workers=False` are
-    refused. After a change to the dataset, call `close()` to restart the workers.
+    **Differences from torch's loader.**
 
-    To accumulate by hand, draw several batches and use `no_sync()`. A loss that combines several batches in
-    one backward pass needs `accumulate`. If a step draws from two of these loaders, or from two
-    `ftkit.DistributedSampler`, a rank that gets no samples from one of them loses those from the other.
+    * The shuffled order is not that of torch's `DistributedSampler`.
+    * A batch can span two epochs, so only the very last batch can be short. That batch never has exactly one
+      sample, which BatchNorm would reject.
+    * `len()` counts the iterations of all `epochs`, or of one epoch if that argument is not set. It assumes
+      the current number of replicas.
+    * Streams, samplers, `drop_last=True` and `persistent_workers=False` are refused. The workers stay alive
+      between epochs, so call `close()` to restart them after you have changed the dataset.
+    * Avoid drawing from two of these loaders, or from two `ftkit.DistributedSampler`, in one step. If one of
+      them has no samples left for a rank, that rank's samples from the other are not trained either.
 
     Args:
         manager: the manager of this replica.
@@ -195,7 +203,7 @@ class DataLoader:
         multiprocessing_context: how workers are started, as in torch.
         group_rank: this rank's index among the ranks that split the batch of a replica group.
         group_world_size: how many ranks of a replica group split its batch. By default, ranks that hold
-            copies of the model get their own samples, and ranks that hold parts of it get the same samples.
+            copies of the model get their own samples, and ranks that shard it get the same samples.
         mesh: replaces `group_rank` and `group_world_size`: the mesh whose ranks split the batch, such as
             `mesh["dp"]`. Ranks in other dimensions, such as tensor parallelism, read the same samples.
         name: distinguishes the loaders of one job.
@@ -455,8 +463,8 @@ class DataLoader:
     def epoch(self) -> int:
         """The epoch that the job has reached in the data, counted from 0.
 
-        Only committed steps advance it. In local training, this replica's own steps count at once, and its
-        peers' steps with the round that averages them.
+        Only committed steps advance it. With DiLoCo and LocalSGD, this replica's own steps count at once,
+        whereas its peers' steps count only after the next synchronization.
         """
         if not (self._runtime.joined or self._runtime.allocator is not None):
             loops_of(self._manager).warn(_READ_EARLY)

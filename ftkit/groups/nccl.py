@@ -137,8 +137,9 @@ class _NcclSession(Session):
 class ProcessGroupNCCL(ProcessGroup):
     """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device.
 
-    While that is device 0, the choice is left until the group is first configured or its `device` is read.
-    The script may therefore call `torch.cuda.set_device` after this constructor.
+    If the current device is still device 0, the group chooses its device later: when it is first configured,
+    or when its `device` is read. The script may therefore call `torch.cuda.set_device` after this
+    constructor.
 
     The `timeout_s` of `configure` limits only the wait for the other ranks to arrive. NCCL then gets two
     minutes to create its communicator. If the timeout passed to this constructor is longer, NCCL gets that

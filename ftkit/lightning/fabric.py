@@ -65,7 +65,7 @@ class FtkitStrategy:
     Args:
         shard: shard the models over the processes of each replica group (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
-        settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job` and `etcd`, and those of
+        settings: the arguments of `ftkit.Manager`, such as `planned_world_size` and `etcd`, and those of
             `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
     """
 

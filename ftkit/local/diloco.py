@@ -58,7 +58,7 @@ class DiLoCo:
 
     Args:
         manager: the manager of this replica; it needs no `state_dict`.
-        model_fragments: the model, or a list of its parts, each of which is averaged separately.
+        model_fragments: the model, or a list of its fragments, each of which is averaged separately.
         inner_optimizer: the optimizer that trains the model between rounds, or a list of optimizers that
             divide the parameters among them. A step of the last optimizer completes an inner step.
         outer_optimizer: a new torch optimizer over the model's parameters, or one per fragment. None selects

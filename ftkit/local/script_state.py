@@ -1,15 +1,18 @@
 """Continue the script's state from a peer or a checkpoint at the point of the loop at which it was saved.
 
-The state is mostly saved within `optimizer.step()`, when the script may have counted the step but has not yet
-stepped its scheduler. A new process loads the state before its loop, and so runs the start of that iteration
-a second time. Its first inner step is therefore a *dry run*, whose update sees no gradients. When the
-script reaches the point of the save, the values other than tensors are loaded again.
+With DiLoCo and LocalSGD, the state is mostly saved within `optimizer.step()`, in the middle of an iteration.
+At that point, the script may have counted the step, but has not yet stepped its scheduler. A new process
+loads the state before its loop, so it runs the first half of that iteration a second time, and would count
+the step twice.
+
+Its first inner step is therefore a *dry run*, whose update sees no gradients. When the script reaches the
+point at which the state was saved, ftkit loads all values other than tensors again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
 
-`ftkit.DataLoader` takes the batch of the dry run back. Another loader loses that batch, and a tensor that the
-script changes before `optimizer.step()` changes twice. A resume needs no dry run if `state` has only models,
-optimizers and loaders.
+The dry run has two side effects. Its batch is not trained, unless the loader is an `ftkit.DataLoader`, which
+yields that batch again. And if the script changes a tensor before `optimizer.step()`, that change applies
+twice. A resume needs no dry run if `state` has only models, optimizers and loaders.
 """
 
 from __future__ import annotations

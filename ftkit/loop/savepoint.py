@@ -1,4 +1,4 @@
-"""Copy a part of the training state, and restore it in place, so that the script's references stay valid.
+"""Copy some of the training state, and restore it in place, so that the script's references stay valid.
 
 A savepoint remembers each mutable object that its states reach, together with that object's content. It holds
 values of any size and depth. It warns once about each type of value that it cannot restore.
@@ -35,7 +35,7 @@ _UNKNOWN = AboutResult(
 
 
 class Savepoint:
-    """Some states as they were when they were added. It can restore them any number of times.
+    """A copy of some objects' states, from which those objects can be restored any number of times.
 
     An adapter uses a savepoint to undo a failed step in objects that ftkit does not restore::
 
@@ -64,9 +64,12 @@ class Savepoint:
     ) -> Savepoint:
         """Remember a nested state, and return this savepoint.
 
-        `load` gives the restored state back to its owner, which live objects do not need. Only tensors of
-        less than `below` bytes are copied. Pass 0 if the owner replaces its tensors and never writes to them.
-        With `is_shallow`, only containers, arrays and tensors that autograd does not follow are remembered.
+        `restore` writes the remembered values back into `state`, and then calls `load(state)`. Pass `load` if
+        `state` is only a copy, such as the result of `state_dict()`. Omit it if `state` is the live object.
+
+        Only tensors of less than `below` bytes are copied. Pass 0 if the state's owner always replaces its
+        tensors, and never writes to them. With `is_shallow`, the savepoint remembers only containers, arrays
+        and tensors that autograd does not follow, and not the attributes of other objects.
         """
         self._states.append((state, load))
         constants = CONSTANTS if below else CONSTANTS | {torch.Tensor}

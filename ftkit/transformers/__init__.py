@@ -5,9 +5,10 @@ gradient clipping.
 
 These limits add to those in docs/transformers.md:
 
-* A stream without lanes gets its own copy of the global random generators, which later reseeding does not
-  affect.
-* `total_flos` counts one replica, and TRL's own metrics include failed attempts.
+* A stream that is not wrapped in `ftkit.Lanes` draws from its own copy of the global random generators. If
+  the script seeds those generators later, the stream does not change.
+* `total_flos` counts the operations of only one replica.
+* TRL's own metrics include the attempts at a step that have failed.
 * If one of the framework's checkpoints is unfinished or unreadable, a replica warns and tries the previous
   one. With FSDP2, an unreadable one raises the error instead.
 * Lists are gathered as JSON, so tuples arrive as lists.

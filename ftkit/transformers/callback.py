@@ -47,12 +47,12 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     """Make each group of processes that runs a `Trainer` one replica of a fault tolerant job.
 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
-    committed. The number of steps per epoch is fixed, and is computed for `expected_replicas` replicas. One
+    committed. The number of steps per epoch is fixed, and is computed for the planned number of ranks. One
     replica writes logs and checkpoints, and each replica evaluates the whole dataset. See
     docs/transformers.md.
 
     Args:
-        settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job`, `etcd` and `replica_id`.
+        settings: the arguments of `ftkit.Manager`, such as `planned_world_size`, `job` and `etcd`.
     """
 
     def __init__(self, **settings: Any) -> None:

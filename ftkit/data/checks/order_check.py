@@ -1,12 +1,14 @@
 """Keep a replica from contributing batches that it has taken from another order than the job's.
 
-After a heal or a resume, a replica compares its fingerprint with the one in the state. In the first step of
-each epoch, the replicas exchange theirs. Both happen just before the vote, because a script may look at a
-batch before it calls `set_epoch`. No other step communicates for this.
+A *fingerprint* holds hashes of a few batches. After a heal or a resume, a replica compares its fingerprint
+with the one in the job's state. In the first step of each epoch, the replicas exchange their fingerprints.
+Both checks happen just before the vote, because a script may look at a batch before it calls `set_epoch`. No
+other step communicates for this.
 
-The fields of a batch are compared separately. For example, equal labels confirm the order even if the images
-differ. ftkit still warns if one part of a batch differs as a whole, such as one of two zipped streams. It
-also warns if equal indices lead to other entries in the dataset's lists or tensors.
+The fields of a batch are compared separately. For example, equal labels confirm the order even if an
+augmentation makes the images differ. ftkit still warns if a whole group of fields differs, such as those from
+one of two zipped streams. It also warns if the replicas have equal indices, but their datasets hold different
+entries at those indices.
 
 A replica with another order raises `JobMismatch` before its step is committed, and the others train on. It
 only gets a warning in these cases, where the difference may be harmless:

@@ -22,24 +22,31 @@ class Lanes(IterableDataset[object]):
 
         loader = DataLoader(ftkit.Lanes(stream), batch_size=16, num_workers=2)
 
-    A lane must yield the same samples whenever it is opened in the same epoch. ftkit seeds the global
-    generators and WebDataset's shuffles for that. A new owner replays a lane from its start, or from a recent
-    state if the lane has `state_dict` and `load_state_dict`. A lane's `set_epoch` is called if it has one.
+    A *lane* is a piece of the stream that one rank reads at a time, such as one file. Each of the loader's
+    workers reads one lane at a time, and a lane's last batch may be short. If there are fewer lanes than
+    ranks, several ranks read each lane. The ranks coordinate each batch with one small all-gather, so all
+    ranks must draw their batches together.
 
-    A lane's state is checked against the next eight batches. If they differ, or if the state exceeds 32 KB,
-    the lane is replayed from its start. That is always so with WebDataset, `transform` or a shuffle buffer of
-    `datasets`. With a usable state, a fault replays at most 72 batches per lane.
+    **A lane must yield the same samples whenever it is opened in the same epoch.** ftkit seeds the global
+    generators and WebDataset's shuffles for that, and calls the lane's `set_epoch` if it has one.
 
-    Each worker reads one lane at a time, and a lane's last batch may be short. With fewer lanes than ranks,
-    several ranks read each lane. A rank that has run out of lanes, or only replays, runs a copied batch
-    without a gradient, so the last steps of an epoch are smaller. Each batch costs one small all-gather, so
-    all ranks must draw together.
+    **When a rank fails,** another rank takes over its lane, and *replays* it: it reads past the batches that
+    were already trained. It begins at the lane's start, or at a recent state if the lane has `state_dict` and
+    `load_state_dict`. With such a state, it replays at most 72 batches. ftkit uses a state only if it is at
+    most 32 KB, and if it reproduces the next eight batches. The state is never used with WebDataset,
+    `transform` or a shuffle buffer of `datasets`.
 
-    After a network error, a broken read is retried for half a minute. It then raises `DataError` on each
-    replica that takes the lane.
+    A rank that is replaying, or has run out of lanes, runs a copy of another batch, whose gradient does not
+    count. The last steps of an epoch therefore train on fewer samples.
 
-    Lanes refuse `skip`, `take`, `with_epoch`, `split_batches` and wrappers. A resume may change the numbers
-    of replicas and workers. It may also change the batch size, unless ranks share lanes.
+    **When a read fails** with a network error, it is retried for half a minute. It then raises `DataError`,
+    and does so again on each replica that takes over the lane.
+
+    **A resume** may change the numbers of replicas and workers. It may also change the batch size, unless
+    several ranks read the same lane.
+
+    Lanes cannot be combined with `skip`, `take`, `with_epoch`, `split_batches` or a wrapper around the
+    loader.
 
     Args:
         source: a streaming dataset of Hugging Face `datasets`, a WebDataset pipeline, or a function from
@@ -48,13 +55,14 @@ class Lanes(IterableDataset[object]):
         transform: a function from a lane's samples to other samples, such as a generator that packs tokens.
         interleave: whether each rank reads all of its lanes in turn, which endless lanes need. Otherwise each
             worker finishes a lane before it begins another. The default is True only for a function.
-            Lanes that the planned ranks would read at once are also interleaved once a replica is absent.
+            If there are so few lanes that the planned ranks would read all at once, ftkit turns this on by
+            itself when a replica is absent.
         repeat: whether the lanes begin again with new seeds, so that the stream never ends.
         seed: the seed of the lanes' order and of their random numbers.
-        revision: raise it to resume a checkpoint with a stream that has changed, such as by other files or a
-            new filter. The job then reads the epoch's data from the start. New probabilities of
-            `interleave_datasets` do not need it, nor do files that are appended to all sources, because each
-            source continues where it was.
+        revision: a number that you raise to resume a checkpoint after the stream has changed, for example
+            because it has other files or a new filter. The job then reads the epoch's data from the start.
+            You need not raise it for new probabilities of `interleave_datasets`, or if you append files to
+            all its sources, because each source then continues where it was.
 
     Raises:
         ConfigError: the source cannot be divided into `num_lanes` lanes.

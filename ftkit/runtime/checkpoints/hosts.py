@@ -144,7 +144,7 @@ class Hosts:
         own = parts[self._rank]
         problem = ""
         if self._is_first_reader(parts):
-            problem = self._verify(version, own) if own in held else "no other host could send the part"
+            problem = self._verify(version, own) if own in held else "no other host could send the piece"
         problems = self.gather(problem, str)
         if not any(problems):
             return ""
@@ -176,7 +176,7 @@ class Hosts:
             store, part = self._parts.open(version, number)
             store.reader(part).verify()
         except _TROUBLE as error:
-            logger.warning("rank %d cannot use a copy of its part of a snapshot: %s", self._rank, error)
+            logger.warning("rank %d cannot use a copy of its piece of a snapshot: %s", self._rank, error)
             return str(error)
         return ""
 

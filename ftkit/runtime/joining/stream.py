@@ -1,14 +1,18 @@
 """Send the optimizers' moments to the joiners during the first step's passes, instead of in the heal.
 
-The members decide on such a late transfer in their greeting, and any of them can refuse. The heal then moves
-everything else, so that a joiner computes a real gradient. Before their ballots, all members wait for the
-transfer, so the sources do not update the tensors that they serve (invariant I23). A script that reads
-`optimizer.state` earlier waits there, on a source too, because it may be about to change the moments.
+The *moments* are the optimizer's large tensors, such as Adam's two averages. A heal can leave them out,
+because a joiner needs only the weights to compute a gradient. This *late transfer* then sends them during the
+joiner's first forward and backward pass. All members wait for it before they vote, so the sources do not
+update the tensors that they are sending (invariant I23).
 
-A joiner's state counts as incomplete until then (I5). If the quorum fails first, the joiner heals again, and
-this time in one piece.
+A script that reads `optimizer.state` during the transfer waits until the transfer has ended. That also holds
+on a source, because the script may be about to change the moments.
 
-The heal includes the moments in these cases. This module's logger names most of them at the level DEBUG.
+A joiner's state counts as incomplete until it has the moments (I5). If the quorum fails first, the joiner
+heals again, and this time receives everything in the heal.
+
+In the following cases, there is no late transfer, and the heal includes the moments. This module's logger
+names most of them at the level DEBUG.
 
 * A replica has `stream_moments=False`.
 * A rank has less than 1 MiB of moments, or the joiner's optimizer has other parameters than the members'.
@@ -18,18 +22,22 @@ The heal includes the moments in these cases. This module's logger names most of
 * An iteration has several updates, or the script steps several optimizers separately. A list of optimizers
   counts as one.
 * A checkpoint or a snapshot is due, `transport` is `"pg"`, or the replicas shard the model differently.
-* The replica does not join a quorum that is training, or more than four replicas join for each member.
+* The job is not training yet, or more than four replicas join for each one that trains.
 
-Each member puts a signature of its moments into the greeting, or zero to refuse. If all signatures are equal,
-the heal carries placeholders, for which the joiner loads its own tensors. It then fetches the moments into
-those tensors on a background thread, and on a GPU through a CUDA transfer of its own. Of ranks that hold
-copies of the model, the first one fetches and passes the moments on. Before their ballots, the members repeat
-a small vote until no joiner lacks its moments. No single wait is long, so `timeout` still finds a member that
-hangs, and `heal_timeout` limits the whole transfer.
+The transfer has these stages:
 
-A joiner's read waits for its download, and a source asks its joiners until they have finished. A reference
-that the script has kept would avoid that wait, so a member refuses the transfer if the reference counts show
-one. A joiner's repeated head copies the moments only if it reaches for them (`loop/repeats.py`).
+1. When a new quorum meets, each member sends a signature of its moments, or zero to refuse the late transfer.
+A reference that the script has kept to a moment would bypass the waits above, so a member refuses if Python's
+reference counts show one. 2. If all signatures are equal, the heal carries placeholders for the moments, in
+whose place the joiner loads its own tensors. 3. The joiner fetches the moments into those tensors on a
+background thread, and on a GPU through a CUDA transfer of its own. If its ranks hold copies of the model, the
+first rank fetches the moments and passes them on. 4. Before the step's vote, the members repeat a small vote
+until no joiner lacks its moments. No single wait is long, so `timeout` still finds a member that hangs, and
+`heal_timeout` limits the whole transfer.
+
+If the script reads the moments earlier, a joiner waits for its download, and a source asks its joiners until
+they have finished. When a joiner repeats the code before an epoch's data loop, ftkit backs up the moments
+only if that code accesses them (`loop/repeats.py`).
 """
 
 from __future__ import annotations

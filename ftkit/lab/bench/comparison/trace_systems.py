@@ -1,17 +1,21 @@
 """The commands and settings with which ftkit, torchft and elastic torchrun replay a trace.
 
-Each node is a fork. With ftkit and torchft it is the trainer itself, and ftkit then forks its keeper.
-With torchrun it is the agent, which forks its workers.
+Each node of the trace is a forked process. With ftkit and torchft, that process is the trainer itself. With
+torchrun it is the agent, which forks its workers. ftkit's trainer also forks its keeper, after a delay as
+long as the measured start of a real one.
 
-These trials have chosen the best settings. Most of torchft's nodes notice a lost node only through the gloo
-timeout. With 2 s it loses more, and with 0.5 s its 32 nodes keep timing out. Heartbeats that expire after
-0.25 s gain nothing. torchrun loses about a tenth more if both times of its rendezvous are a second longer.
+The best settings of each system come from trials. Most of torchft's nodes notice a lost node only through the
+gloo timeout. With a timeout of 2 s, torchft loses more time, and with 0.5 s, its 32 nodes keep timing out.
+Heartbeats that expire after 0.25 s gain nothing. torchrun loses about a tenth more time if the two waits of
+its rendezvous are each a second longer.
 
-ftkit's keeper is forked too, after a further delay as long as the measured start of a real one. A restarted
-trainer needs 10 s again, except with the best settings of torchft and torchrun. All systems run under Linux's
-policy `SCHED_BATCH`, and look up hosts only in `/etc/hosts`. ftkit and torchft save checkpoints only if the
-trace loses all nodes at once. With a slow transfer, every worker of torchrun sleeps when it loads the
-checkpoint.
+The replay has these further rules:
+
+* A restarted trainer takes 10 s to start, as a new one does. The best settings of torchft and torchrun are
+  exempt from that delay.
+* All systems run under Linux's policy `SCHED_BATCH`, and look up hosts only in `/etc/hosts`.
+* ftkit and torchft save checkpoints only if the trace loses all nodes at once.
+* To simulate a slow transfer under torchrun, every worker sleeps when it loads the checkpoint.
 """
 
 from __future__ import annotations
