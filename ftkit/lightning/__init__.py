@@ -9,22 +9,7 @@ Lightning is imported when a strategy is created. It may be installed as `lightn
 `strategy.py` follows the stages of `Trainer.fit()`, and `steps.py` votes and repeats failed steps. `state.py`
 and `attributes.py` define the state that a joiner receives.
 
-The hooks `on_train_epoch_start` and `train_dataloader` may count their calls, for example to choose the next
-shard with `self.shard += 1`. Before a joining replica repeats such a call, ftkit resets the numbers, the
-strings and the datamodule's state to their values before the peers' call. The replica therefore opens the
-same shard as its peers, and not the next one.
-
-These limits add to those in docs/lightning.md:
-
-* With manual optimization, ftkit usually repeats a failed update. In two cases it cannot, so it drops the
-  update with a warning. In the first, the only optimizer has already stepped in that batch, and ftkit has no
-  copy of the state from the batch's start. In the second, the gradients were accumulated across the end of an
-  epoch.
-* When Lightning reloads a loader, it creates one iterator that it never reads. ftkit calls the dataset's
-  `__iter__` only once per epoch, so a stream that derives its shuffle from the number of those calls has
-  other orders than under DDP.
-* With gradient accumulation, a repeated step may have fewer batches than its failed attempt, for example at
-  the end of an epoch. The batch hooks have then been called more often than there were trained batches.
+docs/lightning.md and docs/details.md list the limits.
 """
 
 from __future__ import annotations

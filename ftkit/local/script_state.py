@@ -10,9 +10,7 @@ point at which the state was saved, ftkit loads all values other than tensors ag
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
 
-The dry run has two side effects. Its batch is not trained, unless the loader is an `ftkit.DataLoader`, which
-yields that batch again. And if the script changes a tensor before `optimizer.step()`, that change applies
-twice. A resume needs no dry run if `state` has only models, optimizers and loaders.
+docs/details.md lists the side effects of a dry run.
 """
 
 from __future__ import annotations

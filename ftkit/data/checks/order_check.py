@@ -10,13 +10,8 @@ augmentation makes the images differ. ftkit still warns if a whole group of fiel
 one of two zipped streams. It also warns if the replicas have equal indices, but their datasets hold different
 entries at those indices.
 
-A replica with another order raises `JobMismatch` before its step is committed, and the others train on. It
-only gets a warning in these cases, where the difference may be harmless:
-
-* No two replicas have had matching batches yet, so the data may be random by design.
-* The batches hold only floating-point numbers, all of which an augmentation may change.
-* The stream has persistent workers, whose state ftkit cannot see.
-* The user has changed the sampler before a resume.
+A replica with another order raises `JobMismatch` before its step is committed, and the others train on.
+docs/details.md lists the cases in which it only gets a warning, because the difference may be harmless.
 """
 
 from __future__ import annotations

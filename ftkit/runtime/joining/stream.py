@@ -11,29 +11,20 @@ on a source, because the script may be about to change the moments.
 A joiner's state counts as incomplete until it has the moments (I5). If the quorum fails first, the joiner
 heals again, and this time receives everything in the heal.
 
-In the following cases, there is no late transfer, and the heal includes the moments. This module's logger
-names most of them at the level DEBUG.
-
-* A replica has `stream_moments=False`.
-* A rank has less than 1 MiB of moments, or the joiner's optimizer has other parameters than the members'.
-* The optimizer is a subclass, has hooks for saving or loading, or is saved by a callback, as in Lightning and
-  `Trainer`.
-* The script keeps its own reference to a moment, or to a state dict that contains one.
-* An iteration has several updates, or the script steps several optimizers separately. A list of optimizers
-  counts as one.
-* A checkpoint or a snapshot is due, `transport` is `"pg"`, or the replicas shard the model differently.
-* The job is not training yet, or more than four replicas join for each one that trains.
+docs/details.md lists the cases in which there is no late transfer, and the heal includes the moments.
 
 The transfer has these stages:
 
 1. When a new quorum meets, each member sends a signature of its moments, or zero to refuse the late transfer.
-A reference that the script has kept to a moment would bypass the waits above, so a member refuses if Python's
-reference counts show one. 2. If all signatures are equal, the heal carries placeholders for the moments, in
-whose place the joiner loads its own tensors. 3. The joiner fetches the moments into those tensors on a
-background thread, and on a GPU through a CUDA transfer of its own. If its ranks hold copies of the model, the
-first rank fetches the moments and passes them on. 4. Before the step's vote, the members repeat a small vote
-until no joiner lacks its moments. No single wait is long, so `timeout` still finds a member that hangs, and
-`heal_timeout` limits the whole transfer.
+   A reference that the script has kept to a moment would bypass the waits above, so a member refuses if
+   Python's reference counts show one.
+2. If all signatures are equal, the heal carries placeholders for the moments, in whose place the joiner loads
+   its own tensors.
+3. The joiner fetches the moments into those tensors on a background thread, and on a GPU through a CUDA
+   transfer of its own. If its ranks hold copies of the model, the first rank fetches the moments and passes
+   them on.
+4. Before the step's vote, the members repeat a small vote until no joiner lacks its moments. No single wait
+   is long, so `timeout` still finds a member that hangs, and `heal_timeout` limits the whole transfer.
 
 If the script reads the moments earlier, a joiner waits for its download, and a source asks its joiners until
 they have finished. When a joiner repeats the code before an epoch's data loop, ftkit backs up the moments
