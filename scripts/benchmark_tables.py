@@ -43,7 +43,7 @@ def _where(part: str, key: str, value: object) -> Callable[[Any], Any]:
 
 
 def _one_group(results: Any) -> Any:
-    """Return the results of a system. Its loss includes the cost of the saves between two kills."""
+    """Return the results of a system. Its lost time includes the cost of the saves between two kills."""
     (row,), kills = results["rows"], results["each"]
     lost_s = statistics.fmean(kill["pause_s"] for kill in kills) - row["step_ms"] / 1e3
     for failure in ("process", "host"):
@@ -84,8 +84,8 @@ def _causes_of(system: str) -> Callable[[Any], Any]:
     return lambda results: of_row(results) | of_causes(results)
 
 
-def _loss_of(system: str, figure: str = "lost_s") -> Callable[[Any], Any]:
-    """Return a function that picks one of a system's losses, less the floor."""
+def _lost_time_of(system: str, figure: str = "lost_s") -> Callable[[Any], Any]:
+    """Return a function that picks one of a system's lost times, less the floor."""
     return lambda results: {
         "lost_s": _where("rows", "system", system)(results)[figure] - results["floor_spread_s"][0]
     }
@@ -102,8 +102,8 @@ _REPLAYED = ("ftkit", "torchft", "torchrun")
 _OF_KILLS = f"{_REPLAY} --failure kill --undisturbed 12"
 _WITH_ALL = f"{_OF_KILLS} --systems {','.join(_REPLAYED)}"
 _TOTALS = {
-    "Loss, s": "{lost_s:,.0f}",
-    "Over torchft's": "{ratio:.2f}",
+    "Time lost, s": "{lost_s:,.0f}",
+    "Time lost over torchft's": "{ratio:.2f}",
     "Usual step with 32 nodes, ms": "{step_ms:,}",
     "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
     "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
@@ -128,9 +128,10 @@ TABLES = {
         {
             "Mean replicas": "{replicas:.1f}",
             "Samples": "{samples:,}",
+            "Machine time, in passes": "{passes:,}",
             "Loss after all steps": "{loss[0]:.3f}",
             "Difference from the undisturbed run": "{difference[0]:.3f}",
-            "That run's steps to this loss": "{steps_to_loss[0]:.0f}",
+            "Steps that the undisturbed run needs for this loss": "{steps_to_loss[0]:.0f}",
             "Loss after equal samples": "{loss_at_equal_samples[0]:.3f}",
         },
         {
@@ -138,7 +139,7 @@ TABLES = {
             for system, label in {
                 "ddp": "DDP without faults",
                 "undisturbed": "ftkit without faults",
-                "planned": "ftkit with faults and `planned_batch`",
+                "planned": "ftkit with faults and the planned batch",
                 "shrinking": "ftkit with faults and a shrinking batch",
             }.items()
         },
@@ -194,21 +195,21 @@ TABLES = {
     "faults": Table(
         f"{_REPLAY} --undisturbed 2",
         "Case",
-        {"Loss, s": "{lost_s:,.0f}"},
+        {"Time lost, s": "{lost_s:,.0f}"},
         {
             "silence/ftkit": Row(
-                "Silence, ftkit", "--failure silence --systems ftkit,torchft", _loss_of("ftkit")
+                "Silence, ftkit", "--failure silence --systems ftkit,torchft", _lost_time_of("ftkit")
             ),
             "silence/torchft": Row(
-                "Silence, torchft", "--failure silence --systems ftkit,torchft", _loss_of("torchft")
+                "Silence, torchft", "--failure silence --systems ftkit,torchft", _lost_time_of("torchft")
             ),
             "default/kills": Row(
-                "Kills, ftkit's defaults", "--systems ftkit-default", _loss_of("ftkit-default")
+                "Kills, ftkit's defaults", "--systems ftkit-default", _lost_time_of("ftkit-default")
             ),
             "default/notices": Row(
                 "Notices, ftkit's defaults",
                 "--systems ftkit-default",
-                _loss_of("ftkit-default", "lost_with_notices_s"),
+                _lost_time_of("ftkit-default", "lost_with_notices_s"),
             ),
         },
     ),
@@ -216,7 +217,7 @@ TABLES = {
         f"{_GOODPUT} --failure both --kills 6 --kill-every 60 --undisturbed 8 --systems {','.join(_KILLED)}",
         "System",
         {
-            "Mean loss of a kill, s": "{lost_s:.2f}",
+            "Mean time lost in a kill, s": "{lost_s:.2f}",
             "A killed process, s": _ranged("process_lost_s"),
             "A lost host, s": _ranged("host_lost_s"),
             "Pause, s": "{pause_s:.2f}",
@@ -233,7 +234,7 @@ TABLES = {
             "Saving": "{saving_percent:.1f}%",
             "Rank, s": "{process:.1f}",
             "Host, s": "{host:.1f}",
-            "Loss, s": "{total_s:.1f}",
+            "Time lost, s": "{total_s:.1f}",
             "Read, MiB": "{read_mib:.0f}",
         },
         {

@@ -18,7 +18,7 @@ SKIPPED = 0.1
 """The share of the steps whose high losses the chart cuts off, because they would flatten the rest."""
 LINES = {
     "undisturbed": ("no faults", 'stroke="#d9730d" stroke-width="4"', "#d9730d"),
-    "planned": ("faults, with planned_batch", 'stroke="#2b7de9" stroke-width="1.8"', "#2b7de9"),
+    "planned": ("faults, with the planned batch", 'stroke="#2b7de9" stroke-width="1.8"', "#2b7de9"),
     "shrinking": ("faults, with a shrinking batch", 'stroke="#1b9e8f" stroke-width="1.8"', "#1b9e8f"),
 }
 """The label, the style and the colour of each system. The first line is wide, as another may cover it."""
