@@ -173,6 +173,14 @@ class Turns:
             expected = max(self.per_batch, default=PATIENCE if self._first_goes_on else 1)
             self.following = self._num_taken if self._num_taken < expected else 0
 
+    def _completes_batch(self) -> bool:
+        """Return whether this batch has had as many updates as the job's recent ones.
+
+        A process that has just joined or resumed has not seen the order of the optimizers yet. Without this
+        measurement, it could neither leave nor save at the end of its first iteration.
+        """
+        return self._is_in_batch and self._num_taken == max(self.per_batch, default=0)
+
     def _follow_order(self, optimizer: object) -> None:
         number = id(optimizer)
         (before, times) = self._place
@@ -184,7 +192,8 @@ class Turns:
             self._goes_on[self._place] = self._num_votes
         self._knows_top = self._knows_top or (ends and before > 0)
         self._place = place
-        is_end = self._ends.get(place, False) and self._num_votes > self._goes_on.get(place, -RECENT) + RECENT
+        has_ended = self._ends.get(place, number != self._first and self._completes_batch())
+        is_end = has_ended and self._num_votes > self._goes_on.get(place, -RECENT) + RECENT
         self._waits = 0 if is_end else self._waits + 1
         patience = PATIENCE if place[0] != self._first or self._knows_top else ALONE
         self.following = self._waits if self._waits < patience else 0

@@ -54,8 +54,6 @@ class Member:
         self.turns.optimizers.update(self.optimizers)
         self.turns.is_declared = self.form == "counted"
         self.has_overrun = False
-        self.num_watched = 0
-        """How many iterations this process has kept."""
 
     def resume(self) -> None:
         position = self.script.position(has_finished=False, skips_tail=True)
@@ -104,7 +102,6 @@ class Member:
                 raise Violation("retries", "an undone iteration has ended a row of failures")
         elif iteration.is_intact:
             self.num_kept += 1
-            self.num_watched += 1
             self.check_top()
             if self.num_calls != min(self.num_kept, EPOCHS * self.length // 2) - 1:
                 raise Violation("rate", f"iteration {self.num_kept} follows {self.num_calls} calls")
@@ -123,8 +120,7 @@ class Member:
 
     def check_top(self) -> None:
         """Require that the last vote of a kept iteration was predicted, once there was time to learn it."""
-        num_seen = self.num_watched if self.form == "turns" else self.num_kept
-        if num_seen > 1 and not self.iteration.is_at_top:
+        if self.num_kept > 1 and not self.iteration.is_at_top:
             raise Violation("join", f"no replica could join after iteration {self.num_kept}")
 
     def take_back_pace(self, counts: list) -> None:

@@ -49,6 +49,7 @@ BUGS = {
     "the first batch gets no savepoint": ("once", Turns, "begin_batch", never_measures),
     "a first batch that goes on is not noticed": ("once", Turns, "begin_step", lambda _: None),
     "a resume forgets the number of updates": ("join", Turns, "load", lambda *_: None),
+    "a new process must first learn the order": ("join", Turns, "_completes_batch", lambda _: False),
     "the end of a counted iteration is not learned": ("join", Turns, "commit", lambda *_: None),
     "an undone last batch ends the epoch": ("once", Script, "return_to", lambda *_: None),
     "a draw is final at once": ("once", Ledger, "end_iteration", lambda *_: None),
