@@ -56,7 +56,8 @@ class Notice(Feature):
         self._ticked_at = self._disturbed_at = time.monotonic()
         self._members = 0
         self._took_s: float | None = None
-        self._undisturbed_save_s: float | None = None
+        self._save_s = 0.0
+        """How long a checkpoint takes without a fault, or 0 if that is not known."""
 
     def hear(self, name: str) -> None:
         """Take the signal with this name as a notice. A signal handler may call this method."""
@@ -104,12 +105,14 @@ class Notice(Feature):
         self._ticked_at = now
         self._members = members
         if took_s is not None and took_s != self._took_s:
+            # A checkpoint may itself stall the process, so the shorter of two in a row counts in any case.
+            is_undisturbed = now - took_s > self._disturbed_at
+            self._save_s = took_s if is_undisturbed else min(took_s, self._took_s or 0.0)
             self._took_s = took_s
-            self._undisturbed_save_s = took_s if now - took_s > self._disturbed_at else None
-        if self._undisturbed_save_s is None:
+        if not self._save_s:
             return
         step_s = statistics.median(self._steps) if len(self._steps) >= _ENOUGH_STEPS else 0.0
-        needed_s = step_s + self._undisturbed_save_s
+        needed_s = step_s + self._save_s
         if needed_s > self._warns_above_s:
             logger.warning(_TOO_SHORT, needed_s, self._warns_above_s)
             self._warns_above_s = math.inf

@@ -119,29 +119,34 @@ from tests.support.resuming import train
 write = CheckpointStore.write
 
 def write_after_a_freeze(*arguments, **keywords):
-    CheckpointStore.write = write
-    os.kill(os.getpid(), signal.SIGSTOP)
+    if stops:
+        os.kill(os.getpid(), stops.pop())
     return write(*arguments, **keywords)
 
 def after(manager, _):
     time.sleep(0.1)
-    if manager.current_step() == 8:
+    if manager.current_step() in (8, 16):
         manager.save_checkpoint()
 
+stops = [signal.SIGSTOP] * int(sys.argv[2])
 CheckpointStore.write = write_after_a_freeze
-train(Path(sys.argv[1]), 16, after=after, sigterm_notice=2)
+train(Path(sys.argv[1]), 32, after=after, sigterm_notice=2)
 """
 
 
-def test_a_freeze_during_a_checkpoint_causes_no_warning(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", FROZEN_WHILE_SAVING, str(tmp_path)]
+@pytest.mark.parametrize("stalled", [1, 2])
+def test_one_stalled_checkpoint_is_a_fault_but_two_in_a_row_cause_the_warning(
+    tmp_path: Path, stalled: int
+) -> None:
+    command = [sys.executable, "-c", FROZEN_WHILE_SAVING, str(tmp_path), str(stalled)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
-        assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-        time.sleep(2.5)
-        process.send_signal(signal.SIGCONT)
+        for _ in range(stalled):
+            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+            time.sleep(2.5)
+            process.send_signal(signal.SIGCONT)
         errors = process.communicate()[1]
     assert process.returncode == 0, errors
-    assert "does not fit" not in errors
+    assert ("does not fit" in errors) == (stalled == 2)
 
 
 def test_a_periodic_checkpoint_that_is_running_at_the_notice_is_committed(
