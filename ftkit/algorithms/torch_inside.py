@@ -18,7 +18,7 @@ from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.errors import ConfigError
 from ftkit.runtime.private_names import check_once
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp, uncompiled
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -91,7 +91,7 @@ def watch_backward(
 
 
 _torch: Any = torch
-_watch_uncompiled: Callable[..., bool] = _torch._disable_dynamo(watch_backward)
+_watch_uncompiled: Callable[..., bool] = uncompiled(watch_backward)
 """A version of `watch_backward` that `torch.compile` calls without tracing.
 
 The wrapper adds overhead, so eager code does not use it.
@@ -99,9 +99,9 @@ The wrapper adds overhead, so eager code does not use it.
 
 
 def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a function so that `torch.compile` calls it without tracing it."""
+    """Return a function that is `uncompiled` in compiled code, and that adds no overhead to eager code."""
     # torch stores an attribute on the callable, which a bound method does not allow.
-    untraced: Callable[P, T] = _torch._disable_dynamo(lambda *args, **kwargs: fn(*args, **kwargs))
+    untraced: Callable[P, T] = uncompiled(lambda *args, **kwargs: fn(*args, **kwargs))
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         return (untraced if torch.compiler.is_dynamo_compiling() else fn)(*args, **kwargs)

@@ -63,10 +63,11 @@ class PartWatch:
         self._parameters = parameters
         self._is_thorough = is_thorough
         self._mutes = False
-        self._frozen = [(p, p.dtype) for p in parameters if not p.requires_grad] if is_thorough else []
+        self._is_first = True
+        frozen = [p for p in parameters if not p.requires_grad] if is_thorough else []
+        self._frozen = [(p, p.dtype, marks_of([p], reads=True)) for p in frozen]
         self._trained = [p for p in parameters if p.requires_grad] if is_thorough else parameters
         self._weights = marks_of(self._trained, reads=is_thorough)
-        self._frozen_weights = marks_of([p for p, _ in self._frozen], reads=is_thorough)
         self._gradients = self._mark_gradients()
         self._has_changed = False
 
@@ -88,19 +89,21 @@ class PartWatch:
         try:
             return run(outputs, roots, *args, **kwargs)
         except RuntimeError as error:
-            if "backward through the graph a second time" in str(error):
+            # In the first part, the same pass would fail in plain torch, whose message is right then.
+            if not self._is_first and "backward through the graph a second time" in str(error):
                 raise ConfigError(_SHARED_GRAPH) from error
             raise
         finally:
             self._gradients = self._mark_gradients()
 
     @contextmanager
-    def running(self, *, mutes: bool) -> Iterator[None]:
+    def running(self, *, mutes: bool, is_first: bool) -> Iterator[None]:
         """Watch the block, which is the script's part.
 
         With `mutes`, each backward pass begins with zeros. That also reaches the gradients that FSDP2 holds.
         """
         self._mutes = mutes
+        self._is_first = is_first
         try:
             with around_backward(self._backward):
                 yield
@@ -112,7 +115,7 @@ class PartWatch:
         if self._has_changed:
             raise ConfigError(_GRADIENTS)
         # bitsandbytes casts a frozen bias in its first pass. A new watch checks the parts after the first.
-        is_cast = any(parameter.dtype != dtype for parameter, dtype in self._frozen)
-        for before in [self._weights] if is_cast else [self._weights, self._frozen_weights]:
+        frozen = [marks for parameter, dtype, marks in self._frozen if parameter.dtype == dtype]
+        for before in [self._weights, *frozen]:
             if not before.matches(marks_of(before.tensors, reads=self._is_thorough)):
                 raise ConfigError(_WEIGHTS)

@@ -178,17 +178,18 @@ class Parts:
         watched = [*parameters, *draw.traces.other_parameters()] if draw.is_thorough else parameters
         watch = PartWatch(watched, is_thorough=draw.is_thorough)
         for part in draw.members:
+            is_first = part is draw.members[0]
             is_own = part is draw.members[-1]
             with ExitStack() as stack:
                 batch = self._enter(part, stack)
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
                 if not part.counts:
                     _mute(parameters, stack)
-                stack.enter_context(watch.running(mutes=part.is_trial))
+                stack.enter_context(watch.running(mutes=part.is_trial, is_first=is_first))
                 yield part, batch
             if self._manager.errored() is None:
                 watch.check()
-            if part is draw.members[0] and not is_own:
+            if is_first and not is_own:
                 _take_from_graphs(parameters)
                 watch = PartWatch(watched, is_thorough=draw.is_thorough)
         _scale(parameters, draw.share)

@@ -71,6 +71,17 @@ def test_a_gan_that_reuses_its_fakes_is_refused_although_nobody_is_absent(replic
     of_two(replicas, 2, run)
 
 
+def test_a_second_pass_through_a_parts_own_graph_gets_torchs_error():
+    def body(model, _, batch):
+        loss = loss_of(model, batch)
+        loss.backward()
+        loss.backward()
+
+    with alone(2) as manager, pytest.raises(RuntimeError, match="retain_graph") as caught:
+        train(manager, network(), DataLoader(ROWS, 4), body=body)
+    assert not isinstance(caught.value, ConfigError)
+
+
 # -- sums ----------------------------------------------------------------------------------------------
 
 
@@ -261,6 +272,20 @@ def test_a_frozen_parameter_may_be_cast_but_not_changed():
     run(0)
     with pytest.raises(ConfigError, match="no parameter may change"):
         run(1)
+
+
+def test_a_cast_does_not_hide_the_change_of_another_frozen_parameter():
+    class Casting(nn.Linear):
+        def forward(self, x):
+            if self.bias.dtype != x.dtype:
+                self.bias.data = self.bias.data.to(x.dtype)
+                self.weight.data.copy_(x.mean())
+            return x + self.bias
+
+    net = network(Casting(4, 4).requires_grad_(False))
+    net[1].bias.data = net[1].bias.data.float()
+    with alone(2) as manager, pytest.raises(ConfigError, match="no parameter may change"):
+        train(manager, net, DataLoader(ROWS, 4))
 
 
 def test_gradients_may_have_a_type_of_their_own(replicas):
