@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from statistics import fmean, median
 from typing import Literal, NamedTuple
 
@@ -352,6 +352,24 @@ def _has_recovered(member: Member, recent: Sequence[Window]) -> bool:
     return sum(window.is_suspect(member) for window in recent) <= 1
 
 
+class PlannedLoad(NamedTuple):
+    """The replicas of a job with a planned batch. They cannot split a batch between them."""
+
+    planned: int
+    present: int
+    waiting: int
+    """How many spares have been launched to replace a member."""
+
+
+def _speed_without(window: Window, gone: Collection[Member], load: PlannedLoad | None) -> float:
+    """Return the share of its samples per second that the job keeps without some replicas of usual speed."""
+    if load is None:
+        return 1 - sum(window.summaries[member].fraction for member in gone)
+    remaining = load.present - max(0, len(gone) - load.waiting)
+    # The fast replicas may be fast only because they have the smaller number of batches.
+    return (load.planned // load.present) / math.ceil(load.planned / remaining)
+
+
 class DrainPolicy:
     """Decides when to remove (drain) the slowest replicas, because the job would be faster without them.
 
@@ -403,7 +421,7 @@ class DrainPolicy:
         self._num_windows = 0
         self._seconds = 0.0
 
-    def add(self, window: Window, spare: int) -> list[Member]:
+    def add(self, window: Window, spare: int, load: PlannedLoad | None = None) -> list[Member]:
         """Take the timings of the next window of steps, and return the replicas to remove now.
 
         `spare` is the number of replicas that the job can lose without falling below `min_replicas`.
@@ -413,7 +431,7 @@ class DrainPolicy:
             if len(self._trial) == _TRIAL:
                 self.has_failed = median(self._trial) > self._break_even_s
                 self._break_even_s = None
-        candidates = _worth_draining(window, spare) if window.summaries else []
+        candidates = _worth_draining(window, spare, load) if window.summaries else []
         if candidates != self._candidates:
             self.restart()
         if not candidates:
@@ -424,14 +442,15 @@ class DrainPolicy:
         if window.veto or self._num_windows < DRAIN_WINDOWS or self._seconds < DRAIN_S:
             return []
         self._drained.update(name for name, _ in candidates)
-        self._break_even_s = window.step_s * (1 - sum(window.summaries[m].fraction for m in candidates))
+        # With a planned batch, each step still has all its samples, so the job must only become faster.
+        self._break_even_s = window.step_s * (1 if load else _speed_without(window, candidates, None))
         self._leavers = candidates
         self._trial = []
         self.restart()
         return candidates
 
 
-def _worth_draining(window: Window, spare: int) -> list[Member]:
+def _worth_draining(window: Window, spare: int, load: PlannedLoad | None) -> list[Member]:
     """Return the slow replicas whose removal would raise the job's samples per second the most.
 
     At most `spare` replicas are returned. The list is empty if no removal would speed up the job by a factor
@@ -447,7 +466,7 @@ def _worth_draining(window: Window, spare: int) -> list[Member]:
         # Each step waits for its slowest replica, which tends to be slower than any replica's mean.
         rest_s = max(max(s.mean, s.high) for member, s in summaries.items() if member not in gone)
         step_s = rest_s + max(0.0, window.step_s - summaries[slow[0]].mean)
-        gain = (1 - sum(summaries[member].fraction for member in gone)) * window.step_s / max(step_s, 1e-6)
+        gain = _speed_without(window, gone, load) * window.step_s / max(step_s, 1e-6)
         if gain >= best_gain:
             best = num
             best_gain = gain

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from ftkit.core.model import FRESH, QuorumMember
-from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, OwnTimes, read_window
+from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, OwnTimes, PlannedLoad, read_window
 
 SEEDS = range(20)
 
@@ -22,7 +22,7 @@ class Job:
 
     def __init__(self, size, own, *, network_s=0.0, min_replicas=1, drains=False, shares=None, loads=False):
         self.own, self.network_s, self.min_replicas, self.drains = own, network_s, min_replicas, drains
-        self.shares, self.loads = shares, loads
+        self.shares, self.loads, self.load = shares, loads, None
         self.detector, self.policies, self.members = Detector(), {}, []
         self.step, self.drained, self.history = 0, [], []
         for name in range(size):
@@ -62,7 +62,9 @@ class Job:
         window = read_window([max(numbers) for numbers in zip(*ballots, strict=True)], self.members)
         self.detector.add(window)
         self.history.append(sorted(name for name, _ in self.detector.named))
-        first, *others = (self.policies[name].add(window, size - self.min_replicas) for name in names)
+        first, *others = (
+            self.policies[name].add(window, size - self.min_replicas, self.load) for name in names
+        )
         assert all(other == first for other in others), "all members decide alike"
         if first:
             self.drained += [name for name, _ in first]
@@ -163,6 +165,24 @@ def test_stragglers_are_drained_only_if_the_job_gains(seconds, options, drained)
     rng = random.Random(0)
     job = Job(len(seconds), lambda name, _: seconds[name] * rng.gauss(1, 0.01), **{"drains": True, **options})
     assert job.run(200).drained == drained
+
+
+@pytest.mark.parametrize(
+    ("slowdown", "planned", "waiting", "is_drained"),
+    [
+        (1.2, 16, 0, False),
+        (2, 17, 0, False),
+        (2.3, 16, 0, True),
+        (1.2, 16, 1, True),
+        (1.2, 256, 0, True),
+        (1.2, 32, 0, False),
+    ],
+)
+def test_a_drain_counts_the_whole_batches_that_the_others_would_take(slowdown, planned, waiting, is_drained):
+    """Without one of 16 replicas, a plan of 16 takes two passes, although only a sixteenth is missing."""
+    job = Job(16, lambda name, _: slowdown if name == 3 else 1.0, drains=True)
+    job.load = PlannedLoad(planned, 16, waiting)
+    assert job.run(200).drained == [3] * is_drained
 
 
 def test_a_slowdown_of_a_few_seconds_drains_nobody():

@@ -19,7 +19,16 @@ import msgspec
 
 from ftkit.core.goodput import IDLE_SINCE, NUM_FIELDS, Disruption, Loads, TimeAccount, Totals
 from ftkit.core.model import Quorum
-from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
+from ftkit.core.stragglers import (
+    WINDOW,
+    Detector,
+    DrainPolicy,
+    Member,
+    OwnTimes,
+    PlannedLoad,
+    Straggler,
+    read_window,
+)
 from ftkit.keeper import messages as msg
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Feature, Numbers
@@ -336,12 +345,21 @@ class Meter(Feature):
                 self._announce("straggler", member, detector.named[member], "is a straggler: it is {}")
             for member in sorted(before.keys() - detector.named.keys()):
                 self._announce("straggler_recovered", member, before[member], "is no longer a straggler")
-        drained = self._policy.add(window, len(quorum.members) - self._settings.min_replicas)
+        present = len(quorum.members)
+        drained = self._policy.add(window, present - self._settings.min_replicas, self._planned_load(present))
         for member in drained:
             found = detector.measure(member, drained)
             self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is {}")
             if member[0] == self._settings.replica_id and self._settings.group_rank == 0:
                 self._leave("drained as a straggler")
+
+    def _planned_load(self, present: int) -> PlannedLoad | None:
+        """Describe a job with a planned batch. A replica can wait as a spare only while the plan is full."""
+        if not self._settings.planned_batch:
+            return None
+        planned = self._settings.planned_replicas
+        launched = self._settings.expected_replicas or 0
+        return PlannedLoad(planned, present, waiting=max(0, launched - planned) if present == planned else 0)
 
     def _announce(self, kind: str, member: Member, found: Straggler, text: str) -> None:
         """Report an event about a slow replica.
