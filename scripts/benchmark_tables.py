@@ -100,16 +100,6 @@ _GOODPUT = "ftkit bench goodput --return-after 0"
 _REPLAY = "ftkit bench goodput --trace build/piece.csv --trials 1"
 _REPLAYED = ("ftkit", "torchft", "torchrun")
 _OF_KILLS = f"{_REPLAY} --failure kill --undisturbed 12"
-_WITH_ALL = f"{_OF_KILLS} --systems {','.join(_REPLAYED)}"
-_TOTALS = {
-    "Time lost, s": "{lost_s:,.0f}",
-    "Time lost over torchft's": "{ratio:.2f}",
-    "Usual step with 32 nodes, ms": "{step_ms:,}",
-    "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
-    "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
-    "Total, s": "{total_s:,.0f}",
-    "Total over torchft's": "{total_ratio:.2f}",
-}
 _PLANS = {
     "ftkit": "ftkit, shrinking batch",
     "ftkit-plan1": "ftkit, 1 batch per machine",
@@ -118,6 +108,16 @@ _PLANS = {
     "torchft": "torchft, shrinking batch",
     "torchrun": "torchrun, shrinking batch",
     "torchrun-plan8": "torchrun, 8 batches per machine",
+}
+_WITH_ALL = f"{_OF_KILLS} --systems {','.join(_PLANS)}"
+_TOTALS = {
+    "Time lost, s": "{lost_s:,.0f}",
+    "Time lost over torchft's": "{ratio:.2f}",
+    "Usual step with 32 nodes, ms": "{step_ms:,}",
+    "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
+    "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
+    "Total, s": "{total_s:,.0f}",
+    "Total over torchft's": "{total_ratio:.2f}",
 }
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
@@ -148,7 +148,7 @@ TABLES = {
         _WITH_ALL, "System", _TOTALS, {name: Row(name, "", _of_trace(name)) for name in _REPLAYED}
     ),
     "plans": Table(
-        f"{_OF_KILLS} --systems {','.join(_PLANS)}",
+        _WITH_ALL,
         "System",
         {
             "Time lost in faults, s": "{lost_s:,.0f}",
