@@ -141,7 +141,6 @@ def test_the_first_script_is_killed_and_resumed(
     printed = re.findall(r"\] step (\d+):", job.log.read_text())
     assert printed == [str(step) for step in range(0, 300, 50)]
 
-    script.write_text(whole, encoding="utf-8")
     again = chaos_job(script, groups=2, job="first")
     again.launch.wait(100)
     assert again.log.read_text().count("resumed at step 300 ") == 2
