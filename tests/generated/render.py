@@ -42,6 +42,9 @@ def _render(spec: Spec, **form: bool) -> str:
     form |= {"is_stream": spec.loader in STREAMS, "has_second": spec.second_optimizer != "none"}
     form["is_sharded"] = spec.shards and form["ported"]  # The oracle of a sharded model is DDP.
     form["compiled"] = spec.compiles if form["ported"] else "none"  # The backend does not change a result.
+    # Accelerate, which Trainer uses too, shards the compiled wrapper instead of the model within it.
+    wrappers = {"accelerate": "model", "trainer": "trainer.model"} if form["compiled"] == "model" else {}
+    form["sharded_root"] = wrappers.get(spec.front, "net")
     form["on_gpu"] = spec.device == "cuda"
     form["backend"] = "nccl" if form["on_gpu"] else "gloo"
     # A framework's setting would also cast the weights of a sharded model.
