@@ -34,8 +34,8 @@ def replicate(
 
     The module's forward pass starts the step. In a pipeline, the schedule's `step()` starts the step, and
     averages the gradients before it returns. FSDP2's `set_requires_all_reduce(False)` and
-    `set_requires_gradient_sync(False)` accumulate gradients, as `no_sync()` does. Activation checkpointing
-    must be non-reentrant (`use_reentrant=False`).
+    `set_requires_gradient_sync(False)` accumulate gradients, as `no_sync()` does. In a sharded model,
+    activation checkpointing must be non-reentrant (`use_reentrant=False`).
 
     Args:
         manager: the manager of this rank.

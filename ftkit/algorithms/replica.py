@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -69,8 +68,10 @@ class _Pass:
     """Whether another backward pass has run inside this one.
 
     Reentrant activation checkpointing does that. A parameter's gradient may then be computed in several
-    parts.
+    pieces.
     """
+    began_nested: bool = False
+    """Whether the first gradient came from such an inner pass, whose end is not the end of this one."""
     streams: set[torch.Stream] = field(default_factory=set)
     """The CUDA streams on which gradients are computed."""
     sends_early: bool = True
@@ -148,6 +149,12 @@ class Replica:
         self._hides_gradients = False
         """Whether a pass has ever produced gradients that its graph did not show."""
         self.last_backward: int | None = None
+        self._outer: int | None = None
+        """The running backward pass that has reached the output of a model without a wrapper.
+
+        The passes that run inside it do not average by themselves. Their number may differ between the
+        replicas, because `torch.compile` removes those of a reentrant checkpoint until it stops recompiling.
+        """
         self.syncs_gradients = True
         self._has_told = False
         self._owes_in = 0
@@ -316,6 +323,9 @@ class Replica:
             self.last_backward = number = backward_id()
             self._held_back = not self._fsdp_averages()
             self._passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
+            if not self._by_wrapper and self._outer is None:
+                self._outer = number
+                at_end_of_backward(self._end_outer)
             if not self._by_wrapper or self._passes.by_hand or self._passes.more_follow:
                 return
             if not accumulates_all_gradients():
@@ -327,6 +337,8 @@ class Replica:
         def start(module: nn.Module, _: object) -> None:
             if self._is_removed:
                 return
+            if self._outer is not None and backward_id() == OUTSIDE:  # An exception has ended that pass.
+                self._outer = None
             self.buffers.adopt()
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._runtime.start_step()
@@ -572,9 +584,9 @@ class Replica:
                         self._names.get(parameter, "a parameter"),
                     )
                 return
-            running.nested |= number != running.number  # reentrant checkpointing runs nested backward passes
-        elif running is None or running.number != number:
+        elif running is None or running.number not in (number, self._outer):
             running = self._begin(number, parameter)
+        running.nested |= number != running.number  # reentrant checkpointing runs nested backward passes
         if not running.averages:
             return
         key = id(parameter)
@@ -606,12 +618,24 @@ class Replica:
         self._make_ready()
         running = _Pass(number, self._fsdp_averages(parameter), self._buckets, self._passes.num_allreduces)
         self._pass = running
-        if running.averages:
-            # FSDP2 and DDP reduce their last gradients in such a callback too, so queue ours from there.
-            is_second = self._model.is_sharded or self._model.has_ddp
-            end = partial(at_end_of_backward, self._finish) if is_second else self._finish
-            at_end_of_backward(end)
+        if self._outer is not None and self._outer != number:
+            running.number = self._outer
+            running.began_nested = True
+        elif running.averages:
+            at_end_of_backward(self._end_pass)
         return running
+
+    def _end_outer(self) -> None:
+        self._outer = None
+        if self._pass is not None and self._pass.began_nested and self._pass.averages:
+            self._end_pass()
+
+    def _end_pass(self) -> None:
+        # FSDP2 and DDP reduce their last gradients in a callback at the end too, so ours must follow theirs.
+        if self._model.is_sharded or self._model.has_ddp:
+            at_end_of_backward(self._finish)
+        else:
+            self._finish()
 
     def _fsdp_averages(self, parameter: torch.Tensor | None = None) -> bool:
         """Return whether FSDP2's gradient sync is on for `parameter`.
@@ -710,6 +734,7 @@ class Replica:
     def _forget(self) -> None:
         """Forget the backward pass in progress, because the step was abandoned."""
         self._pass = None
+        self._outer = None
         self._held_back = False
 
     def end(self) -> None:

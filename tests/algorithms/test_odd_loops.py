@@ -8,6 +8,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import ftkit
+from ftkit.algorithms.hsdp import replicate
 from ftkit.manager import passes_of
 
 from .conftest import Replicas
@@ -38,6 +39,47 @@ def test_a_gradient_that_comes_in_parts_is_averaged_whole() -> None:
         wrapped(x).square().sum().backward()
         for own, right in zip(wrapped.parameters(), plain.parameters(), strict=True):
             assert torch.allclose(own.grad, right.grad)  # type: ignore[arg-type]
+
+
+class Recomputing(nn.Module):
+    """Four layers, of which those in `recomputed` have a reentrant checkpoint each."""
+
+    def __init__(self, recomputed) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(4, 4).double() for _ in range(4))
+        self.recomputed = recomputed
+
+    def forward(self, x):
+        for at, layer in enumerate(self.layers):
+            x = checkpoint(layer, x, use_reentrant=True) if at in self.recomputed else layer(x)
+        return x
+
+
+@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
+@pytest.mark.parametrize("recomputed", [(3,), (1, 2), (1, 2, 3)], ids=str)
+def test_a_model_without_a_wrapper_averages_once_however_many_passes_are_nested(
+    replicas: Replicas, recomputed, bucket_bytes
+) -> None:
+    """The compiler removes a reentrant checkpoint, except on a replica that has stopped recompiling."""
+    rows = torch.arange(16.0).double().view(2, 2, 4) / 16
+
+    def run(manager, group):
+        model = Recomputing(recomputed if group else ())
+        replicate(manager, model, bucket_bytes=bucket_bytes)
+        optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.0))
+        for _ in range(2):
+            optimizer.zero_grad()
+            model(rows[group]).square().mean().backward()
+            gradients = [parameter.grad.clone() for parameter in model.parameters()]
+            optimizer.step()
+            assert optimizer.committed
+        return gradients
+
+    plain = Recomputing(())
+    plain(rows).square().mean().backward()
+    for gradients in replicas(2, run):
+        torch.testing.assert_close(gradients, [parameter.grad for parameter in plain.parameters()])
 
 
 def test_each_of_two_backward_passes_over_one_forward_averages(caplog: pytest.LogCaptureFixture) -> None:
