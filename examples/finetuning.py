@@ -54,7 +54,7 @@ trainer = Trainer(
     ),
     train_dataset=data[:448],
     eval_dataset=data[448:],
-    callbacks=[FtkitCallback(min_replicas=2)],  # ftkit
+    callbacks=[FtkitCallback(planned_world_size=2)],  # ftkit
 )
 result = trainer.train()
 print("steps:", result.global_step, "loss:", trainer.evaluate()["eval_loss"])

@@ -29,7 +29,7 @@ model = TemporalFusionTransformer.from_dataset(training, hidden_size=8, learning
 trainer = pl.Trainer(
     max_epochs=3,
     accelerator="cpu",
-    strategy=FtkitStrategy(min_replicas=2),  # ftkit
+    strategy=FtkitStrategy(planned_world_size=2),  # ftkit
     gradient_clip_val=0.1,
 )
 trainer.fit(

@@ -2,6 +2,8 @@
 
 FTKIT_ETCD=embedded FTKIT_TOKEN=a-secret python examples/gossip.py NAME [STEPS]
 With GPUs, give each member its own in CUDA_VISIBLE_DEVICES.
+
+The planned batch does not apply, because the members average weights with each other and share no step.
 """
 
 import sys

@@ -3,7 +3,8 @@
 ftkit launch --groups 2 -- examples/grpo.py
 
 The task is to answer a digit with the next digit. Each round samples answers from the policy, and then
-makes several updates on them. docs/loops.md explains the loop.
+makes several updates on them. docs/loops.md explains the loop. The script cannot use the planned batch,
+because its training data comes from the policy and not from a loader.
 
 If a round is too long to repeat, use `manager.epochs(ROUNDS)` around `manager.steps((number + 1) * UPDATES)`.
 A replica can then join before any update, so sample from a frozen copy in `state`, and refresh that copy only

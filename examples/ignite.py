@@ -12,7 +12,7 @@ sys.path[:] = [folder for folder in sys.path if Path(folder).resolve() != Path(_
 # ruff: noqa: E402
 import ignite.engine
 import torch
-from ignite.engine import Events, create_supervised_evaluator, supervised_training_step
+from ignite.engine import Events, create_supervised_evaluator
 from ignite.handlers import EarlyStopping, PiecewiseLinear
 from ignite.metrics import Accuracy
 from torch import nn
@@ -24,9 +24,11 @@ import ftkit
 class Engine(ignite.engine.Engine):
     """A training engine whose epochs and iterations are those of an ftkit job.
 
-    The process function must use a model and an optimizer from `ftkit.prepare`. ITERATION_COMPLETED does not
-    fire for a step that has failed. With accumulation, its earlier iterations are undone and run again. A
-    metric that is attached to this engine covers only this replica's batches.
+    The process function must use a model and an optimizer from `ftkit.prepare`. With the planned batch, it
+    must also loop over `ftkit.parts`, which Ignite's `supervised_training_step` does not do.
+
+    ITERATION_COMPLETED does not fire for a step that has failed. With accumulation, its earlier iterations
+    are undone and run again. A metric that is attached to this engine covers only this replica's batches.
     """
 
     def __init__(self, manager, process_function):
@@ -118,9 +120,19 @@ def main():
     model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.3, momentum=0.9)
 
-    with ftkit.Manager(planned_epochs=True) as manager:
+    with ftkit.Manager(planned_world_size=2) as manager:
         model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
-        trainer = Engine(manager, supervised_training_step(model, optimizer, nn.CrossEntropyLoss()))
+
+        def train_step(engine, batch):
+            model.train()
+            optimizer.zero_grad()
+            for x, y in ftkit.parts(batch):
+                loss = nn.functional.cross_entropy(model(x), y)
+                loss.backward()
+            optimizer.step()
+            return loss.item()
+
+        trainer = Engine(manager, train_step)
         evaluator = create_supervised_evaluator(model, {"accuracy": Accuracy()})
         schedule = PiecewiseLinear(optimizer, "lr", [(0, 0.0), (len(loader), 0.3), (6 * len(loader), 0.0)])
         stopping = EarlyStopping(3, lambda engine: engine.state.metrics["accuracy"], trainer)

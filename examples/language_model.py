@@ -45,20 +45,22 @@ class Model(nn.Module):
         return self.head(self.layers(hidden, nn.Transformer.generate_square_subsequent_mask(LENGTH)))
 
 
+torch.manual_seed(0)
 data = Text("\n".join(topics.values())[:40_000])
 model = Model(len(data.letters))
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 loader = DataLoader(data, 16, shuffle=True)
-manager = ftkit.Manager(min_replicas=2)  # ftkit
+manager = ftkit.Manager(planned_world_size=2)  # ftkit
 model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)  # ftkit
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
 ftkit.prepare(manager, schedule)  # ftkit
 
 for epoch in manager.epochs(EPOCHS):  # ftkit
-    for letters, following in loader:
+    for batch in loader:
         optimizer.zero_grad()
-        loss = functional.cross_entropy(model(letters).flatten(0, 1), following.flatten())
-        loss.backward()
+        for letters, following in ftkit.parts(batch):  # ftkit
+            loss = functional.cross_entropy(model(letters).flatten(0, 1), following.flatten())
+            loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         schedule.step()

@@ -24,17 +24,21 @@ import ftkit
 
 monitor = RankMonitorClient()
 monitor.init_workload_monitoring()
+torch.manual_seed(0)
+loader = torch.utils.data.DataLoader(torch.randn(2560, 32), 16, shuffle=True)
 model = torch.nn.Linear(32, 2)
 optimizer = torch.optim.AdamW(model.parameters())
 
-with ftkit.Manager() as manager:
-    model, optimizer = ftkit.prepare(manager, model, optimizer)
+with ftkit.Manager(planned_world_size=8) as manager:
+    model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
     manager.on_commit(monitor.send_heartbeat)
-    for _ in manager.steps(1000):  # waits if fewer than min_replicas are available
-        optimizer.zero_grad()
-        monitor.start_section("forward")
-        loss = model(torch.randn(16, 32)).square().mean()
-        monitor.end_section("forward")
-        loss.backward()  # waits for the other replicas' gradients
-        optimizer.step()
+    for _ in manager.epochs(50):
+        for batch in loader:  # waits if fewer than min_replicas are available
+            optimizer.zero_grad()
+            for part in ftkit.parts(batch):
+                monitor.start_section("forward")
+                loss = model(part).square().mean()
+                monitor.end_section("forward")
+                loss.backward()  # The last part waits for the other replicas' gradients.
+            optimizer.step()
 monitor.shutdown_workload_monitoring()

@@ -1,4 +1,4 @@
-"""Train a classifier on three workers of Ray Train. If you kill one, the others keep training.
+"""Train a classifier on three workers of Ray Train. If you kill one, the others run its batches.
 
 python examples/ray_train.py results                                # on one machine
 python examples/ray_train.py /shared/results --etcd etcd-1:2379     # on a Ray cluster
@@ -29,13 +29,14 @@ def train(config):
     model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 3)).to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 
-    with ftkit.Manager() as manager:
+    with ftkit.Manager(planned_world_size=3) as manager:
         model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
         for epoch in manager.epochs(config["epochs"]):
             sampler.set_epoch(epoch)
-            for x, y in loader:
+            for batch in loader:
                 optimizer.zero_grad()
-                functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
+                for x, y in ftkit.parts(batch):
+                    functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
                 optimizer.step()
             if manager.writer:
                 print(f"epoch {epoch} has ended at step {manager.current_step()}")

@@ -7,6 +7,9 @@
 Each image is compared with the captions of all replicas, so a step uses one global batch regardless of the
 number of replicas. If you kill a replica at any moment, the final weights are the same up to rounding. The
 script generates the images and captions itself.
+
+The script uses `global_batch_size` instead of the planned batch, because its loss needs `ftkit.all_gather`,
+and no collective may run within `ftkit.parts`.
 """
 
 import argparse

@@ -12,6 +12,7 @@ train_titan_recipe.py.
 
 import argparse
 import hashlib
+import itertools
 
 import torch
 import torch.distributed as dist
@@ -19,6 +20,7 @@ import torchtitan.tools.utils as titan_device
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader
 
 import ftkit
 
@@ -47,7 +49,7 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims]:
+def titan_model(args: argparse.Namespace) -> torch.nn.Module:
     """Build the debug model as torchtitan's trainer does, with its FSDP2 and tensor parallelism."""
     config = config_registry.llama3_debugmodel()
     config.training.seq_len, config.training.mixed_precision_param = args.context, "float32"
@@ -76,7 +78,7 @@ def titan_model(args: argparse.Namespace) -> tuple[torch.nn.Module, ParallelDims
     model.to_empty(device=DEVICE)
     with torch.no_grad():
         model.init_weights(buffer_device=None)
-    return model, dims
+    return model
 
 
 def main() -> None:
@@ -85,41 +87,35 @@ def main() -> None:
     if DEVICE.type == "cuda":
         torch.cuda.set_device(dist.get_node_local_rank())
     dist.init_process_group()  # This process group spans only this replica group.
-    model, dims = titan_model(args)
+    torch.manual_seed(0)
+    model = titan_model(args)
     optimizer = torch.optim.AdamW(model.parameters(), lr=8e-4, weight_decay=0.1)
+    windows = Windows(read_text(4_000_000), args.context)
+    loader = DataLoader(windows, args.batch_size, shuffle=True)
 
-    def load(state: dict) -> None:
-        model.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["optimizer"])
-
-    def save() -> dict:
-        return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
-
-    with ftkit.Manager(load_state_dict=load, state_dict=save) as manager:  # ftkit
+    # ftkit: each step trains on the batches of eight ranks, however many are present
+    with ftkit.Manager(planned_world_size=8) as manager:
         # ftkit: averages the gradients of torchtitan's shards over the groups
         ftkit.replicate(manager, model)
-        # ftkit: a step is committed only if all groups complete it
-        steps = ftkit.Optimizer(manager, optimizer)
-        windows = Windows(read_text(4_000_000), args.context)
-        loader = ftkit.DataLoader(
-            manager, windows, args.batch_size, mesh=dims.get_optional_mesh("batch")
-        )  # ftkit
-        for batch in loader:
-            steps.zero_grad()
-            tokens = batch.to(DEVICE)
-            logits = model(tokens[:, :-1])
-            if isinstance(logits, DTensor):  # Tensor parallelism shards the logits by token.
-                logits = logits.full_tensor()
-            loss = cross_entropy(logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
-            loss.backward()
+        # ftkit: a group that joins receives the state of these objects
+        model, optimizer, loader = ftkit.prepare(
+            manager, model, optimizer, loader, tensor_parallel=args.tensor_parallel
+        )
+        batches = (batch for _ in itertools.count() for batch in loader)
+        for step in manager.steps(args.steps):  # ftkit
+            batch = next(batches)
+            optimizer.zero_grad()
+            for part in ftkit.parts(batch):  # ftkit
+                tokens = part.to(DEVICE)
+                logits = model(tokens[:, :-1])
+                if isinstance(logits, DTensor):  # Tensor parallelism shards the logits by token.
+                    logits = logits.full_tensor()
+                loss = cross_entropy(logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
+                loss.backward()
             ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: the same norm on all ranks
-            steps.step()
-            if steps.committed and manager.current_step() % 10 == 0 and dist.get_rank() == 0:
-                print(
-                    f"step {manager.current_step()}: loss {loss.item():.3f}, {len(manager.members())} groups"
-                )
-            if manager.current_step() >= args.steps:
-                break
+            optimizer.step()
+            if optimizer.committed and (step + 1) % 10 == 0 and dist.get_rank() == 0:
+                print(f"step {step + 1}: loss {loss.item():.3f}, {len(manager.members())} groups")
         digest = hashlib.sha256()
         for parameter in model.parameters():
             mine = parameter.to_local() if isinstance(parameter, DTensor) else parameter

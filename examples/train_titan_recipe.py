@@ -8,6 +8,9 @@
 The training loop, model, parallelism, loss, optimizer and schedule come from torchtitan. `Engine` and
 `Trainer` contain everything that ftkit adds. `recipe` and `Text` let the debug recipe run without a GPU or a
 download.
+
+The script uses the shrinking batch, because torchtitan's trainer reads each batch itself, and the planned
+batch lets a script read it only within `ftkit.parts`.
 """
 
 import argparse

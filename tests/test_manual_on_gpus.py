@@ -33,7 +33,7 @@ EDITS = {
     "examples/grpo.py": {r"(?m)^(?=model =)": 'torch.set_default_device("cuda")\n'},
     "examples/language_model.py": MODEL
     | {r"(model\(letters|following.flatten\(\)|mask\(LENGTH\))": r"\1.cuda()", "40_000": "8_000"},
-    "examples/ignite.py": MODEL | {r"(CrossEntropyLoss\(\)|Accuracy\(\)})": r'\1, "cuda"'},
+    "examples/ignite.py": MODEL | {r"\(x\), y": "(x.cuda()), y.cuda()", r"(Accuracy\(\)})": r'\1, "cuda"'},
     "examples/finetuning.py": {"use_cpu=True": "use_cpu=False", ":448": ":48"},
     "examples/forecasting.py": {'"cpu"': '"cuda"', "max_epochs=3": "max_epochs=1"},
 }

@@ -1,4 +1,5 @@
 # Eight replica groups of one pod each, for Kubernetes 1.29 or newer.
+# The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
 apiVersion: batch/v1

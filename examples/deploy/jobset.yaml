@@ -1,4 +1,5 @@
 # Four replica groups of two pods each, for Kubernetes 1.29 or newer with JobSet installed.
+# The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
 apiVersion: jobset.x-k8s.io/v1alpha2

@@ -1,5 +1,6 @@
 # NEVER DEPLOYED: this recipe was only checked against the schemas of SkyPilot 0.14.1.
 # Two replica groups of one spot machine each. For more, copy a task, and raise FTKIT_EXPECTED_REPLICAS in all tasks.
+# The job has 16 ranks, so let train.py set planned_world_size to 16 or a multiple of it (docs/planned-batch.md).
 # The machines must reach each other by their private addresses, and an etcd on on-demand machines (ftkit-etcd.service).
 #     FTKIT_TOKEN="$(openssl rand -hex 32)" sky jobs launch --secret FTKIT_TOKEN skypilot.yaml
 name: llm-7

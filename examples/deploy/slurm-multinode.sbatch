@@ -1,5 +1,6 @@
 #!/bin/bash
 # Four replica groups of two nodes each. Submit with: sbatch slurm-multinode.sbatch train.py [arguments]
+# The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 #SBATCH --array=0-3
 #SBATCH --nodes=2 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G
 #SBATCH --time=24:00:00 --signal=TERM@120 --requeue --open-mode=append

@@ -22,6 +22,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--until", type=Path)
 parser.add_argument("--accumulate", type=int)
 parser.add_argument("--oracle", type=int, help="the rank under DDP")
+parser.add_argument("--plan", type=int, help="the planned_world_size")
 parser.add_argument("--die-at", type=int, help="the iteration")
 parser.add_argument("--victims", type=int, default=1, help="how many replicas die in that iteration")
 args = parser.parse_args()
@@ -52,12 +53,23 @@ sampler = DistributedSampler(data, *((1, 0) if args.oracle is None else (2, args
 loader = DataLoader(data, batch_size=4, sampler=sampler)
 seen = {"iterations": [], "epochs": []}
 if args.oracle is None:
-    manager = ftkit.Manager(state={"seen": seen})
+    manager = ftkit.Manager(state={"seen": seen}, planned_world_size=args.plan)
     model, optimizer, loader = ftkit.prepare(manager, net, optimizer, loader)
 else:
     dist.init_process_group("gloo", args.until.with_name("store").as_uri(), world_size=2, rank=args.oracle)
     model = nn.parallel.DistributedDataParallel(net)
+
+
+def step_with_parts(engine, batch):
+    optimizer.zero_grad()
+    for x, y in ftkit.parts(batch):
+        nn.functional.mse_loss(model(x), y).backward()
+    optimizer.step()
+
+
 step = supervised_training_step(model, optimizer, nn.MSELoss(), gradient_accumulation_steps=args.accumulate)
+if args.plan:
+    step = step_with_parts
 if args.oracle is None:
     trainer = runpy.run_path(str(Path(__file__).parents[2] / "examples/ignite.py"))["Engine"](manager, step)
 else:

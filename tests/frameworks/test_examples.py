@@ -23,7 +23,7 @@ PATIENCE_S = 180.0
     [
         ("forecasting", "pytorch_forecasting", 2, 24),
         ("finetuning", "transformers", 2, 56),
-        ("language_model", "torch", 5, 40),
+        ("language_model", "torch", 6, 40),
     ],
 )
 @pytest.mark.extended

@@ -58,6 +58,26 @@ def test_it_equals_ddp_through_a_kill_and_a_total_loss(
 
 
 @needs_ignite
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_with_the_planned_batch_a_survivor_finishes_with_the_model_of_ddp(plain_cluster, etcd_url, tmp_path):
+    saves = {"checkpoint_dir": tmp_path / "checkpoints", "checkpoint_every": 100}
+    job = plain_cluster(etcd_url, min_replicas=1, expected_replicas=2, lease_ttl=10, **saves)
+    job.trainer = Path(__file__).with_name("ignite_trainer.py")
+    job.loaded = ("ignite",)
+
+    def start(number, *args):
+        return job.start(f"trainer-{number}", "--accumulate", 1, *args)
+
+    expected, _ = job.wait_end([start(rank, "--oracle", rank) for rank in range(2)], PATIENCE_S)
+    survivor = start(0, "--plan", 2)
+    victim = start(1, "--plan", 2, "--die-at", 10)
+    [result] = job.wait_end([survivor], PATIENCE_S)
+    assert victim.process.wait() == -9
+    assert result == expected | {"weights": pytest.approx(expected["weights"], abs=1e-12)}
+
+
+@needs_ignite
 @pytest.mark.slow
 def test_the_example_runs_although_it_has_the_name_of_its_framework(plain_cluster, etcd_url):
     job = plain_cluster(etcd_url, alone=1, rehearse="")

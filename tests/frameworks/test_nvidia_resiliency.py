@@ -81,8 +81,8 @@ def test_a_replica_that_hangs_is_killed_and_comes_back_while_the_other_waits_unh
     """The script is the example. Both end with the same weights, though one began twice."""
     snippet = (ROOT / "examples/nvidia_resiliency.py").read_text()
     for old, new in (
-        ("steps(1000)", "steps(20)"),
-        ("        loss = model(", "        hang()\n        loss = model("),
+        ("epochs(50)", "epochs(1)"),
+        ("loss = model(", "hang(); loss = model("),
     ):
         assert snippet.count(old) == 1
         snippet = snippet.replace(old, new)
