@@ -1,6 +1,6 @@
 # The targets work in a fresh clone. The first one that you run creates the virtual environment.
 #
-#   make demo          watch a job survive the loss of a replica
+#   make demo          watch a job survive kills and a freeze, and reach the weights of a run without faults
 #   make quick         run lint, types, the fast unit tests, fresh seeds, and one whole job for each main path
 #   make check         run lint, types, and all unit and slow tests
 #
@@ -14,7 +14,8 @@
 #   make check-all     run the check, the tests that install packages or repeat a scenario, and `make timing`
 #   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
 #   make chaos         inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
-#   make soak          inject a fault every few seconds for MINUTES=30, chosen by SEED
+#   make soak          inject a fault every few seconds for MINUTES=30, chosen by SEED, once with each kind of batch
+#                      (its two jobs are soak-planned, which also checks the weights, and soak-shrinking)
 #   make generated     compare all pairs of features and 2,000 seeds with plain torch, and score the port check; takes hours
 #                      (its pieces are generated-points, generated-seeds, generated-ports and generated-pairs)
 #
@@ -49,7 +50,7 @@ RESUME  = --results=build/results/$@.jsonl --resume
 # Without cached bytecode, each new process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak generated benchmarks oldest newest emulated release clean
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak soak-planned soak-shrinking generated benchmarks oldest newest emulated release clean
 
 help:
 	@sed -n '3,/^$$/s/^# \{0,1\}//p' Makefile
@@ -124,8 +125,12 @@ docs: $(STAMP)
 chaos: $(STAMP)
 	@$(BIN)/python -m pytest -m long -n 2 --maxschedchunk 1 $(RESUME) $(ARGS)
 
-soak: $(STAMP)
-	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
+soak: soak-shrinking soak-planned
+
+soak-shrinking: BATCH =
+soak-planned: BATCH = --planned-batch
+soak-planned soak-shrinking: $(STAMP)
+	@$(BIN)/python scripts/chaos.py $(BATCH) --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
 SEARCHES := generated-points generated-seeds generated-ports generated-pairs
 .PHONY: $(SEARCHES)

@@ -2,7 +2,7 @@
 #
 #   docker compose up --build -d           # build the image and start training
 #   docker compose logs trainer-0          # add -f to follow the log
-#   docker compose kill trainer-2          # simulate a lost machine; the other replicas continue
+#   docker compose kill trainer-2          # simulate a lost machine; the other replicas take over its batches
 #   docker compose start trainer-2         # the replica rejoins and receives the weights from its peers
 #   docker compose kill etcd-1             # two of three etcd members are enough; no step is lost
 #   docker compose run --rm ftkit status   # or: watch, drain trainer-0, doctor
@@ -57,6 +57,8 @@ x-ftkit: &ftkit
     FTKIT_MIN_REPLICAS: ${FTKIT_MIN_REPLICAS:-1}
     # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
     FTKIT_EXPECTED_REPLICAS: ${FTKIT_EXPECTED_REPLICAS:-3}
+    # Each step trains on six batches, which the present trainers share. A seventh trainer would wait as a spare.
+    FTKIT_PLANNED_WORLD_SIZE: ${FTKIT_PLANNED_WORLD_SIZE:-6}
     # The job resumes from here if all replicas are lost or stopped.
     FTKIT_CHECKPOINT_DIR: ${FTKIT_CHECKPOINT_DIR:-/checkpoints/${FTKIT_JOB:-compose}}
     OMP_NUM_THREADS: "1"
@@ -99,7 +101,6 @@ x-ftkit: &ftkit
     FTKIT_STREAM_MOMENTS: ${FTKIT_STREAM_MOMENTS:-}
     FTKIT_PLANNED_EPOCHS: ${FTKIT_PLANNED_EPOCHS:-}
     FTKIT_PLANNED_BATCH: ${FTKIT_PLANNED_BATCH:-}
-    FTKIT_PLANNED_WORLD_SIZE: ${FTKIT_PLANNED_WORLD_SIZE:-}
     FTKIT_DIGEST_EVERY: ${FTKIT_DIGEST_EVERY:-}
     FTKIT_CHECKPOINT_EVERY: ${FTKIT_CHECKPOINT_EVERY:-}
     FTKIT_CHECKPOINT_INTERVAL: ${FTKIT_CHECKPOINT_INTERVAL:-}
@@ -127,6 +128,7 @@ x-trainer: &trainer
     - examples/train_lm.py
     - --steps=${STEPS:-2000}
     - --step-time=${STEP_TIME:-0.1}
+    - --batch-size=4
     - --hash
   # A trainer that has finished exits with code 0 and must not be restarted, so this is not "always".
   # Docker cannot tell the other codes apart, so a limit ends the restarts of a bug (2) or a bad device (76).

@@ -1,19 +1,25 @@
 #!/usr/bin/env python3
 """Train a small byte-level language model in a plain PyTorch loop. Comments mark what ftkit adds.
 
-    python examples/train_lm.py                                          one replica with an embedded etcd
-    ftkit launch --groups 3 -- examples/train_lm.py                      three replica groups on this machine
-    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_lm.py  two ranks per group (--shard: FSDP)
-    ftkit launch --groups 3 -- examples/train_lm.py --sync-every 50      three groups that sync every 50 steps
-    FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a torchrun --nproc-per-node 2 examples/train_lm.py
+    python examples/train_lm.py --planned-world-size 6                       one process runs six batches
+    ftkit launch --groups 3 -- examples/train_lm.py --planned-world-size 6   three replicas run two each
+    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_lm.py      two ranks each (--shard: FSDP2)
+    ftkit launch --groups 3 -- examples/train_lm.py --sync-every 50          DiLoCo, with rounds of 50 steps
+    export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a                one of four, under torchrun:
+    torchrun --nproc-per-node 2 examples/train_lm.py --planned-world-size 8
 
-You can kill one of several groups at any moment. The others repeat the step in flight and continue, and the
-group receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use
-ftkit.
+Read `train` first, which has the recommended loop. You can kill one of several groups at any moment. The
+others repeat the step in flight and take over its batches, so the job trains the same model. The group
+receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use ftkit.
+
+Two further loops use `ftkit.DataLoader` instead of the planned batch. `train_locally` does so because
+DiLoCo's replicas share no steps. `train_with_shrinking_batch` does so to show ftkit's wrappers one by one,
+with a checkpoint of the script's own.
 """
 
 import argparse
 import hashlib
+import itertools
 import json
 import logging
 import math
@@ -21,6 +27,7 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -31,6 +38,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, StackDataset
 
 import ftkit
 from ftkit.errors import ConfigError, Left
@@ -48,6 +56,12 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--steps", type=int, default=2000, help="train until this many steps are committed (default: 2000)")
     add("--epochs", type=int, help="stop after this many passes over the text (default: no limit)")
     add("--batch-size", type=int, default=16, help="samples per rank and step (default: 16)")
+    add(
+        "--planned-world-size",
+        type=int,
+        metavar="N",
+        help="batches per step (default: one per rank that the job starts with; 0: the shrinking batch)",
+    )
     add("--width", type=int, default=128, help="size of the hidden states (default: 128)")
     add("--layers", type=int, default=4, help="number of transformer blocks (default: 4)")
     add("--context", type=int, default=64, help="context length in bytes (default: 64)")
@@ -60,8 +74,15 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
     add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses GPU LOCAL_RANK (default: cpu)")
     add("--fp16", action="store_true", help="compute in float16, with loss scaling")
+    add("--float64", action="store_true", help="compute in float64, to compare the weights of two runs")
     add("--threads", type=int, default=1, help="torch threads; groups on a host share its cores (default: 1)")
-    add("--checkpoint", type=Path, metavar="DIR", help="save checkpoints to DIR and resume from it")
+    add(
+        "--checkpoint",
+        type=Path,
+        metavar="DIR",
+        help="save to DIR/latest.pt and resume from it, with the shrinking batch; with the planned batch, "
+        "use `ftkit launch --checkpoint-dir` or FTKIT_CHECKPOINT_DIR instead",
+    )
     add("--checkpoint-every", type=int, default=200, metavar="N", help="save every N steps (default: 200)")
     add(
         "--eval-every",
@@ -84,9 +105,63 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if args.shard and args.checkpoint:
         parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
-    if args.fp16 and (args.shard or args.sync_every or args.checkpoint):
-        parser.error("--fp16 cannot be combined with --shard, --sync-every or --checkpoint")
+    if args.fp16 and (args.shard or args.sync_every or args.checkpoint or args.float64):
+        parser.error("--fp16 cannot be combined with --shard, --sync-every, --checkpoint or --float64")
+    if args.planned_world_size and (args.sync_every or args.checkpoint):
+        parser.error("--planned-world-size cannot be combined with --sync-every or --checkpoint")
     return args
+
+
+def train(args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor) -> None:
+    """Train with the planned batch. The weights depend neither on faults nor on the number of replicas."""
+    # ftkit: the manager finds the other groups. Each step trains on one batch for each planned rank.
+    manager = ftkit.Manager(
+        planned_batch=True,
+        planned_world_size=args.planned_world_size,
+        min_replicas=args.min_replicas,
+        etcd=which_etcd(),
+    )
+    rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
+        dist.init_process_group(BACKENDS[args.device])  # It spans only this replica group.
+        ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
+    adam, schedule = optimizer_of(args, model)
+    scaler = torch.amp.GradScaler(args.device, enabled=args.fp16)
+    numbered = StackDataset(range(len(training)), training)  # The journal lists the samples' numbers.
+    sampler = DistributedSampler(numbered, ranks, rank, seed=args.seed, drop_last=True)
+    loader = DataLoader(numbered, args.batch_size, sampler=sampler, drop_last=True)
+    # ftkit: a group that joins receives the state of these objects
+    replica, optimizer, schedule, scaler, loader = ftkit.prepare(
+        manager, model, adam, schedule, scaler, loader
+    )
+
+    global_batch = args.batch_size * manager.planned_world_size
+    if len(training) < global_batch:
+        raise ConfigError(f"a step needs {global_batch} samples, but the text has only {len(training)}")
+    total = args.steps if args.epochs is None else min(args.steps, args.epochs * len(loader))
+    batches = (batch for _ in itertools.count() for batch in loader)
+    log = Steps(args, manager, model, adam, held_out)
+    log.begin(training=len(training), global_batch=global_batch)
+    try:
+        for _ in manager.steps(total):  # ftkit: begins at the job's step, and repeats a step that has failed
+            batch = next(batches)
+            optimizer.zero_grad()
+            samples = []
+            for numbers, text in ftkit.parts(batch):  # ftkit: this rank's share of the planned batches
+                with torch.autocast(args.device, torch.float16, enabled=args.fp16):
+                    loss = replica(text.to(args.device))
+                scaler.scale(loss).backward()
+                if manager.iteration_counts():  # ftkit: the first step tries out an extra batch
+                    samples += numbers.tolist()
+            log.drew(samples)
+            scaler.unscale_(optimizer)
+            ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: one norm for all shards
+            scaler.step(optimizer)
+            scaler.update()
+            schedule.step()
+            log.end_step(loss.item(), committed=optimizer.committed)
+    finally:  # This also runs when the replica is asked to leave, by `ftkit drain` or SIGTERM.
+        log.end()
 
 
 class Journal:
@@ -160,6 +235,83 @@ def average_over_ranks(model: nn.Module, ranks: int) -> None:
         gradient.div_(ranks)
 
 
+class Steps:
+    """A logger that records each step for `ftkit verify`, and evaluates the model from time to time."""
+
+    def __init__(
+        self,
+        args: argparse.Namespace,
+        manager: ftkit.Manager,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        held_out: torch.Tensor,
+    ) -> None:
+        self.args = args
+        self.manager = manager
+        self.model = model
+        self.optimizer = optimizer
+        self.held_out = held_out
+        self.journal = journal = Journal(args.log_jsonl, manager, manager.settings.group_rank)
+        manager.on_event(
+            lambda e: journal.write("event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail)
+        )
+        self.attempt = 0
+        self.begun = time.monotonic()
+
+    def begin(self, **sizes: int) -> None:
+        """Log the start of this process."""
+        self.journal.write(
+            "start", **sizes, seed=self.args.seed, context=self.args.context,
+            ranks=self.manager.settings.group_world_size, version=str(self.manager.version),
+        )  # fmt: skip
+        self.begun = time.monotonic()
+
+    def drew(self, samples: Sequence[int]) -> None:
+        """Log the samples that this rank has for the running step."""
+        self.attempt = self.manager.current_step() + 1
+        if self.args.log_samples:
+            self.journal.write("draw", epoch=self.manager.quorum_id, step=self.attempt, samples=samples)
+
+    def end_step(self, loss: float, *, committed: bool) -> None:
+        """Log the result of a step, and wait until `--step-time` has passed."""
+        args = self.args
+        manager = self.manager
+        step = self.attempt
+        self.journal.write(
+            "step", epoch=manager.quorum_id, step=step, committed=committed, members=manager.members(),
+            loss=loss, version=str(manager.version),
+        )  # fmt: skip
+        time.sleep(max(0.0, self.begun + args.step_time - time.monotonic()))
+        self.begun = time.monotonic()
+        if not committed:
+            return
+        if args.hash_every and step % args.hash_every == 0:
+            self.journal.write(
+                "hash", version=str(manager.version), sha256=digest(self.optimizer, whole=True)
+            )
+        if args.eval_every and (step % args.eval_every == 0 or step >= args.steps):
+            with torch.no_grad():
+                held_out_loss = self.model(self.held_out).item()
+            self.journal.write("eval", epoch=manager.quorum_id, step=step, loss=held_out_loss)
+            print(f"step {step}: loss {loss:.3f}, held out {held_out_loss:.3f}")
+
+    def end(self, **place: object) -> None:
+        """Log the end of training, and leave the job."""
+        cause = sys.exc_info()[1]
+        error = "" if cause is None or isinstance(cause, Left) else repr(cause)
+        version = str(self.manager.version)
+        # After an error, the other ranks of this group may never reach the collective in `digest`.
+        sha256 = "" if error and self.args.shard else digest(self.optimizer, whole=True)
+        self.journal.write(
+            "end", step=self.manager.current_step(), version=version, sha256=sha256, error=error, **place
+        )
+        if self.args.hash:
+            print(f"version {version} sha256 {sha256}")
+        self.manager.shutdown()
+        if dist.is_initialized():
+            dist.destroy_process_group()
+
+
 class Rounds:
     """A logger for local training that records each inner step, and the agreed state after each round.
 
@@ -220,7 +372,7 @@ class Rounds:
 def train_locally(
     args: argparse.Namespace,
     model: nn.Module,
-    training: torch.utils.data.Dataset,
+    training: Dataset,
     held_out: torch.Tensor,
 ) -> None:
     """Train with DiLoCo. The loop is plain PyTorch, and everything that ftkit adds is outside it."""
@@ -272,23 +424,10 @@ def train_locally(
             rounds.end()
 
 
-def main(argv: list[str] | None = None) -> None:
-    """Parse the command line and train the model."""
-    args = arguments(argv)
-    torch.set_num_threads(args.threads)
-    torch.manual_seed(args.seed)
-    if args.device == "cuda":
-        torch.cuda.set_device(dist.get_node_local_rank(0))
-    pieces = Windows(read_text(args.text_bytes), args.context)
-    held_out, training = torch.utils.data.random_split(
-        pieces, [64, len(pieces) - 64], torch.Generator().manual_seed(0)
-    )
-    held_out_batch = torch.stack([pieces[i] for i in held_out.indices]).to(args.device)
-    model = LanguageModel(args.width, args.layers, args.context).to(args.device)
-
-    if args.sync_every:
-        train_locally(args, model, training, held_out_batch)
-        return
+def train_with_shrinking_batch(
+    args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor
+) -> None:
+    """Train on one batch per rank that is present. An absent replica's samples come in later steps."""
 
     def state_dict() -> dict[str, object]:
         return {"model": model.state_dict(), "optimizer": steps.state_dict()}
@@ -305,8 +444,6 @@ def main(argv: list[str] | None = None) -> None:
         etcd=which_etcd(),
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-    if args.shard and "RANK" not in os.environ:
-        raise ConfigError("--shard needs a torch.distributed environment (ftkit launch --nproc-per-group)")
     if ranks > 1 or args.shard:  # This process group spans only this replica group, as in any PyTorch script.
         dist.init_process_group(BACKENDS[args.device])
     if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
@@ -323,8 +460,7 @@ def main(argv: list[str] | None = None) -> None:
         manager, training, args.batch_size, seed=args.seed, epochs=args.epochs,
         group_rank=rank, group_world_size=ranks,
     )  # fmt: skip
-    journal = Journal(args.log_jsonl, manager, rank)
-    manager.on_event(lambda e: journal.write("event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail))
+    log = Steps(args, manager, model, optimizer, held_out)
 
     checkpoint = args.checkpoint and args.checkpoint / "latest.pt"
     if checkpoint and checkpoint.exists():
@@ -339,14 +475,14 @@ def main(argv: list[str] | None = None) -> None:
         if not checkpoint or not manager.writer:  # ftkit: only one rank of the job writes
             return
         checkpoint.parent.mkdir(parents=True, exist_ok=True)
-        parts = {
+        progress = {
             "schedule": schedule.state_dict(),
             "data": loader.state_dict(),
             "manager": manager.state_dict(),
         }
-        part = checkpoint.with_name(f"{manager.replica_id}.tmp")
-        torch.save({**state_dict(), **parts}, part)
-        part.replace(checkpoint)  # The rename is atomic, so a reader never sees a partial checkpoint.
+        draft = checkpoint.with_name(f"{manager.replica_id}.tmp")
+        torch.save({**state_dict(), **progress}, draft)
+        draft.replace(checkpoint)  # The rename is atomic, so a reader never sees a partial checkpoint.
 
     def train_step(batch: torch.Tensor) -> float:
         """Run one training step, which looks the same as without ftkit."""
@@ -364,55 +500,50 @@ def main(argv: list[str] | None = None) -> None:
         scaler.update()
         return loss.item()
 
-    journal.write(
-        "start", training=len(training), seed=args.seed, context=args.context, ranks=ranks,
-        version=str(manager.version),
-    )  # fmt: skip
-    begun = time.monotonic()
+    log.begin(training=len(training))
     try:
-        for batch in loader if manager.current_step() < args.steps else ():
-            if args.log_samples:
-                journal.write(
-                    "draw", epoch=manager.quorum_id, step=manager.current_step() + 1, samples=loader.indices
-                )
-            attempt = manager.current_step() + 1
-            loss = train_step(batch)
-            journal.write(
-                "step", epoch=manager.quorum_id, step=attempt, committed=steps.committed,
-                members=manager.members(), loss=loss, version=str(manager.version),
-            )  # fmt: skip
-            time.sleep(max(0.0, begun + args.step_time - time.monotonic()))
-            begun = time.monotonic()
-            # ftkit: a member was lost; the remaining members get the same samples again
-            if not steps.committed:
-                continue
-            if args.hash_every and attempt % args.hash_every == 0:
-                journal.write("hash", version=str(manager.version), sha256=digest(optimizer, whole=True))
-            if args.eval_every and (attempt % args.eval_every == 0 or attempt >= args.steps):
-                with torch.no_grad():
-                    held_out_loss = model(held_out_batch).item()
-                journal.write("eval", epoch=manager.quorum_id, step=attempt, loss=held_out_loss)
-                print(f"step {attempt}: loss {loss:.3f}, held out {held_out_loss:.3f}")
-            if attempt % args.checkpoint_every == 0:
-                save()
-            if attempt >= args.steps:
-                break
+        if manager.current_step() < args.steps:
+            for batch in loader:
+                log.drew(loader.indices)
+                loss = train_step(batch)
+                log.end_step(loss, committed=steps.committed)
+                # ftkit: a member was lost; the remaining members get the same samples again
+                if not steps.committed:
+                    continue
+                if log.attempt % args.checkpoint_every == 0:
+                    save()
+                if log.attempt >= args.steps:
+                    break
         save()
     finally:  # This also runs when the replica is asked to leave, by `ftkit drain` or SIGTERM.
-        cause, version = sys.exc_info()[1], str(manager.version)
-        error = "" if cause is None or isinstance(cause, Left) else repr(cause)
-        # After an error, the other ranks of this group may never reach the collective in `digest`.
-        sha256 = "" if error and args.shard else digest(optimizer, whole=True)
-        journal.write(
-            "end", step=manager.current_step(), version=version, sha256=sha256, data=loader.state_dict(),
-            error=error,
-        )  # fmt: skip
-        if args.hash:
-            print(f"version {version} sha256 {sha256}")
         loader.close()
-        manager.shutdown()
-        if dist.is_initialized():
-            dist.destroy_process_group()
+        log.end(data=loader.state_dict())
+
+
+def main(argv: list[str] | None = None) -> None:
+    """Parse the command line and train the model."""
+    args = arguments(argv)
+    if args.shard and not args.sync_every and "RANK" not in os.environ:
+        raise ConfigError("--shard needs a torch.distributed environment (ftkit launch --nproc-per-group)")
+    torch.set_num_threads(args.threads)
+    torch.manual_seed(args.seed)
+    if args.device == "cuda":
+        torch.cuda.set_device(dist.get_node_local_rank(0))
+    pieces = Windows(read_text(args.text_bytes), args.context)
+    held_out, training = torch.utils.data.random_split(
+        pieces, [64, len(pieces) - 64], torch.Generator().manual_seed(0)
+    )
+    held_out_batch = torch.stack([pieces[i] for i in held_out.indices]).to(args.device)
+    model = LanguageModel(args.width, args.layers, args.context).to(args.device)
+    if args.float64:
+        model.double()
+
+    if args.sync_every:
+        train_locally(args, model, training, held_out_batch)
+    elif args.checkpoint or args.planned_world_size == 0:
+        train_with_shrinking_batch(args, model, training, held_out_batch)
+    else:
+        train(args, model, training, held_out_batch)
 
 
 if __name__ == "__main__":

@@ -7,12 +7,16 @@
     python scripts/chaos.py --etcd-servers 3                    also lose a server, the leader or a majority
     python scripts/chaos.py --kinds                             list the kinds of faults
     python scripts/chaos.py --audit                             add total losses, and check `ftkit report`
-    make soak MINUTES=30                                        run a long test with the default settings
+    python scripts/chaos.py --planned-batch                     use the planned batch, and check the weights
+    make soak MINUTES=30                                        run a long test with each kind of batch
 
 The script starts an etcd and replica groups that run train_lm.py. Each group has its own `ftkit launch`, as
 it would on its own host. Faults begin after a fault-free period that measures the baseline speed. At the end,
 all groups must train together again, and the logs are checked as by `ftkit verify`. The exit code is 1 if a
 check failed.
+
+The job uses the shrinking batch, unless you pass --planned-batch. The job then plans two batches for each
+rank, and its final weights must equal those of an undisturbed run on one process.
 """
 
 import argparse
@@ -27,10 +31,11 @@ import msgspec
 from chaos_report import as_bars, as_text
 from chaos_run import play
 
-from ftkit.cli.chaos import add_plan, as_lines
+from ftkit.cli.chaos import add_plan, as_lines, say
 from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
+from ftkit.lab.demo.beside import compare_weights
 from ftkit.lab.faults.kinds import (
     ALL,
     ASKED_FOR,
@@ -66,6 +71,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         help="ranks of each group (default: 1), or a number for each, as in 2,2,1 (with --train=--shard)",
     )
     add("--sync-every", type=int, metavar="H", help="train locally for H steps between two rounds (DiLoCo)")
+    add("--planned-batch", action="store_true", help="use the planned batch, and compare the final weights")
     add("--train", default="", metavar="WORDS", help="train_lm.py flags, as in --train='--quantize int8'")
     add_plan(parser, "all but a few; see --kinds")
     add("--count", type=int, metavar="N", help="stop after N faults, however long that takes")
@@ -96,6 +102,8 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
 def wanted(args: argparse.Namespace) -> list[str]:
     """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
     unusual = ASKED_FOR + STAGES + (() if args.audit else TOTAL)
+    if args.planned_batch:
+        unusual += ("flip-bit",)  # It changes a gradient, and so the weights that are compared.
     chosen = args.faults or [kind for kind in ALL if kind not in unusual]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
@@ -159,18 +167,23 @@ def main(argv: list[str] | None = None) -> int:
         raise ConfigError(f"--groups {args.groups} must be above --min-replicas {args.min_replicas}")
     if len(args.nproc_per_group) not in (1, args.groups):
         raise ConfigError(f"--nproc-per-group must give one number, or {args.groups}: one for each group")
+    if args.planned_batch and (args.sync_every or len(set(args.nproc_per_group)) > 1):
+        raise ConfigError(
+            "--planned-batch works neither with --sync-every nor with groups of different sizes"
+        )
+    planned_ranks = 2 * args.groups * args.nproc_per_group[0] if args.planned_batch else 0
     folder = new_folder(args.out)
     saves = {"checkpoint_dir": folder / "checkpoints", "checkpoint_every": 20}
     setup = Setup(
         folder=folder,
-        script=(*trainer(folder, args.step_time, args.sync_every), *shlex.split(args.train)),
+        script=(*trainer(folder, args.step_time, args.sync_every, planned_ranks), *shlex.split(args.train)),
         groups=args.groups,
         ranks=tuple(args.nproc_per_group * args.groups)[: args.groups],
         min_replicas=args.min_replicas,
         lease_ttl=args.lease_ttl,
         timeout=args.timeout,
         settings={
-            **(saves if args.audit or {"kill-in-save", *TOTAL} & set(kinds) else {}),
+            **(saves if args.audit or args.planned_batch or {"kill-in-save", *TOTAL} & set(kinds) else {}),
             "rehearse": args.catch_up or bool({*STAGES} & {*kinds}) or not args.default_settings or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
         },
@@ -196,6 +209,10 @@ def main(argv: list[str] | None = None) -> int:
 
         is_true, report.audit = audit(folder / "checkpoints", job.history)
         report.ok = report.ok and is_true
+    if args.planned_batch:
+        say("training the same steps on one process without faults, to compare the weights")
+        report.weights = compare_weights(job)
+        report.ok = report.ok and report.weights.ok
     encoded = msgspec.json.encode(report)
     (folder / "report.json").write_bytes(msgspec.json.format(encoded))
     marks = [

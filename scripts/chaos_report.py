@@ -7,6 +7,7 @@ from collections import Counter
 import msgspec
 
 from ftkit.lab.chaos.gauges import Growth
+from ftkit.lab.demo.beside import Comparison
 from ftkit.lab.faults.strikes import Strike
 from ftkit.lab.oracle import judge
 from ftkit.lab.oracle.judge import Judgement
@@ -42,6 +43,8 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     """A description of each resource that grew by more than its limit."""
     audit: list[str] = []
     """The result of comparing `ftkit report` with the injected faults, if that was requested."""
+    weights: Comparison | None = None
+    """How the weights compare with an undisturbed run, if the job has the planned batch."""
     verdict: Judgement
     folder: str
 
@@ -73,6 +76,9 @@ def as_text(report: ChaosReport) -> str:
         lines.append(f"largest growth among {len(report.growth)} long-running processes: {', '.join(most)}")
     sizes = " and then ".join(f"{size // 1024} KiB" for size in report.etcd_bytes)
     lines += [f"etcd database size: {sizes}", *(f"  FAILED  {leak}" for leak in report.leaks), *report.audit]
+    if report.weights is not None:
+        state = "ok" if report.weights.ok else "FAILED"
+        lines.append(f"  {state:6}  the weights of an undisturbed run: {report.weights.detail}")
     if report.num_skipped:
         lines.append(
             f"{report.num_skipped} planned faults were not injected before the run ended, or had no effect"

@@ -2,10 +2,15 @@
 
 The demo starts an etcd and three replica groups that train a small language model on real text. During
 training, one group is killed and restarted, and one is suspended (as if its machine had frozen) and later
-resumed. At the end, all groups are killed and etcd is emptied, and the job resumes from a checkpoint. The
-final report shows how long each fault delayed training, phase by phase, whether all replicas have
-bit-identical states, and whether each sample was used exactly once. A chart shows steps per second and the
-loss, with the faults marked.
+resumed. At the end, all groups are killed and etcd is emptied, and the job resumes from a checkpoint.
+
+The job uses the planned batch, so those faults must not change the model. To prove that, the demo trains the
+same steps again on one process without faults, and compares the weights. Both runs compute in float64, so
+that rounding cannot hide an error.
+
+The final report also shows how long each fault delayed training, whether all replicas have bit-identical
+states, and whether each sample was used exactly once. A chart shows steps per second and the loss, with the
+faults marked.
 
 With --local, the groups train independently, as they would over a slow network, and average their updates
 every ten steps (DiLoCo). One group is killed while they are averaging. The report shows that the other groups
@@ -26,7 +31,7 @@ import msgspec
 
 from ftkit.cli.flags import add_duration
 from ftkit.errors import ConfigError
-from ftkit.lab.demo.beside import train_in_step
+from ftkit.lab.demo.beside import compare_weights, train_in_step
 from ftkit.lab.demo.display import open_display
 from ftkit.lab.demo.report import as_text, make_report
 from ftkit.lab.demo.show import ShownJob, stage
@@ -46,6 +51,9 @@ exit code: 0 if all checks passed, 1 otherwise.
 """
 
 _BATCH = 8
+_SMALLER = ("--width", 48, "--layers", 2, "--context", 32, "--batch-size", 4)
+"""The sizes for the planned batch. They let one process repeat all steps of the demo in a few seconds."""
+_PLAN_FLAG = "--planned-world-size"
 _CHECKPOINTS = "demo-checkpoints"
 _STEP_S = 0.08
 """The duration of one training step in the demo, in seconds.
@@ -90,11 +98,17 @@ def run(args: argparse.Namespace) -> int:
     # Remove the files of an earlier demo.
     for old in (*folder.glob("journal/*.jsonl"), *folder.glob("logs/*.log")):
         old.unlink()
-    shutil.rmtree(folder / _CHECKPOINTS, ignore_errors=True)
-    setup = _setup(args, args.script or find_script(), folder)
+    for name in (_CHECKPOINTS, "etcd/m0"):  # With its old data, etcd would ask for the old checkpoints.
+        shutil.rmtree(folder / name, ignore_errors=True)
+    script = args.script or find_script()
+    # A copy of the script from an earlier release has only the shrinking batch.
+    is_planned = not args.local and script.is_file() and _PLAN_FLAG.encode() in script.read_bytes()
+    setup = _setup(args, script, folder, is_planned=is_planned)
     # With --json, standard output is reserved for the JSON object.
     display = open_display(sys.stderr if args.json else sys.stdout, begun)
     display.note(f"starting etcd and {args.groups} replica groups; logs are in {folder}", begun)
+    if not (is_planned or args.local):
+        display.note(f"{script} has no flag {_PLAN_FLAG}, so the weights will not be compared", begun)
     job = ShownJob(setup, display)
     faults = stage(
         args.seed,
@@ -113,24 +127,34 @@ def run(args: argparse.Namespace) -> int:
             display.note(text, time.monotonic())
             steps = max(map(num_steps, job.history.lineage()), default=0)
             beside = train_in_step(job, steps, _model(args), args.groups * _BATCH)
+        weights = None
+        if is_planned and not job.trouble:
+            display.note(
+                "for comparison, training the same steps on one process without faults", time.monotonic()
+            )
+            display.update(job.history, job.names, time.monotonic())
+            weights = compare_weights(job)
     finally:
         display.close()
-    report = make_report(job, seed=args.seed, seconds=time.monotonic() - begun, beside=beside)
+    report = make_report(
+        job, seed=args.seed, seconds=time.monotonic() - begun, beside=beside, weights=weights
+    )
     encoded = msgspec.json.encode(report)
     (folder / "report.json").write_bytes(msgspec.json.format(encoded))
     print(encoded.decode() if args.json else f"\n{as_text(report)}")
     return 0 if report.ok else 1
 
 
-def _setup(args: argparse.Namespace, script: Path, folder: Path) -> Setup:
+def _setup(args: argparse.Namespace, script: Path, folder: Path, *, is_planned: bool) -> Setup:
     """Return the configuration of the demo's training job.
 
     The model is large enough for the loss to fall during the demo.
     """
+    ranks = 2 if args.shard else 1
     return Setup(
         folder=folder,
         groups=args.groups,
-        ranks=2 if args.shard else 1,
+        ranks=ranks,
         min_replicas=max(1, args.groups - 1),
         max_restarts=3,
         takes_orders=args.local,
@@ -140,6 +164,7 @@ def _setup(args: argparse.Namespace, script: Path, folder: Path) -> Setup:
             *("--step-time", _STEP_S, "--hash-every", 10, "--log-samples", "--log-jsonl", folder / "journal"),
             *(("--shard",) if args.shard else ()),
             *(("--sync-every", 10) if args.local else ()),
+            *((_PLAN_FLAG, args.groups * ranks, "--float64", *_SMALLER) if is_planned else ()),
         ),
     )
 

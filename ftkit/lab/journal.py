@@ -82,6 +82,11 @@ class Line(msgspec.Struct, kw_only=True):
     """
     training: int = 0
     """The number of samples in the training set."""
+    global_batch: int = 0
+    """The number of samples in each step of a job with the planned batch, and otherwise 0.
+
+    Such a job must drop the last samples of an epoch if they do not fill a step.
+    """
     error: str = ""
     data: DataPlace | None = None
 

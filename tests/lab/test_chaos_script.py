@@ -6,6 +6,7 @@ import json
 import os
 import runpy
 import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -57,6 +58,35 @@ def test_a_job_survives_a_kill_while_a_replica_writes_its_share_of_a_checkpoint(
     assert not any(checkpoint.problem for checkpoint in checkpoints)
 
 
+@pytest.mark.timeout(180)
+@pytest.mark.extended
+@pytest.mark.usefixtures("fork_server")
+@pytest.mark.parametrize(("kinds", "is_equal"), [("kill-in-backward,lose-all", True), ("nan", False)])
+def test_the_planned_batch_must_reach_the_weights_of_an_undisturbed_run(
+    tmp_path: Path, kinds: str, is_equal: bool
+) -> None:
+    """A NaN reaches all replicas alike, so only the comparison of the weights can notice it."""
+    words = (
+        "--groups",
+        2,
+        "--count",
+        len(kinds.split(",")),
+        "--calm",
+        1.5,
+        "--every",
+        0.5,
+        "--faults",
+        kinds,
+    )
+    done = chaos("--planned-batch", *words, "--max-pause", 60, "--out", tmp_path, "--json")
+    assert done.returncode == (0 if is_equal else 1), done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    assert report["verdict"]["ok"]
+    assert len(report["strikes"]) == len(kinds.split(","))
+    assert report["weights"]["ok"] == is_equal
+    assert "the largest difference" in report["weights"]["detail"]
+
+
 @pytest.mark.slow
 def test_a_plan_can_be_printed_without_running_it() -> None:
     one, two = chaos("--plan", "--seed", 7), chaos("--plan", "--seed", 7)
@@ -91,10 +121,21 @@ def test_an_unknown_fault_exits_with_code_2_and_no_traceback() -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_the_soak_uses_the_default_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_soak_runs_both_kinds_of_batch_with_the_default_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(SCRIPT.parent)
-    recipe = (SCRIPT.parents[1] / "Makefile").read_text().partition("\nsoak:")[2].splitlines()[1]
-    assert "--default-settings" in recipe
+    words = [
+        "make",
+        "--dry-run",
+        "--no-print-directory",
+        "soak",
+        "--old-file=.venv/.installed",
+        "VENV=.venv",
+        "ARGS=",
+    ]
+    output = subprocess.run(words, cwd=SCRIPT.parents[1], capture_output=True, text=True, check=True).stdout
+    jobs = [line for line in output.splitlines() if "scripts/chaos.py" in line]
+    assert ["--planned-batch" in job for job in jobs] == [False, True]
+    assert all("--default-settings" in job for job in jobs)
     args, default = runpy.run_path(str(SCRIPT))["arguments"](["--default-settings"]), Settings.resolve({})
     assert (args.lease_ttl, args.timeout) == (default.lease_ttl, default.timeout)
     assert args.max_pause > default.timeout

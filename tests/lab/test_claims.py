@@ -1,6 +1,7 @@
 """The demo's claims. Each check must be able to fail, because otherwise it proves nothing."""
 
 import pytest
+from msgspec.structs import replace
 
 from ftkit.data.stream import Stream
 from ftkit.lab.demo.recovery import Incident, measure
@@ -82,6 +83,27 @@ def test_a_lost_or_duplicated_sample_is_detected(history: History, words: str) -
     check = samples_once(history)
     assert not check.ok
     assert words in " ".join((check.looked_at, *(v.text for v in check.violations)))
+
+
+@pytest.mark.parametrize(
+    ("batches", "complaint"),
+    [
+        ([[0, 1], [2, 3], [4, 0], [1, 2]], ""),
+        ([[0, 1], [2, 0], [4, 0], [1, 2]], "a uses sample 0 again"),
+        ([[0, 1], [2, 3], [4, 0], [1, 4]], "a uses sample 4 again"),
+        ([[0, 1], [2], [4, 0], [1, 2]], "step 2 has 1 samples, not 2"),
+    ],
+)
+def test_each_planned_step_must_be_full_and_repeat_no_sample_of_its_epoch(
+    batches: list[list[int]], complaint: str
+) -> None:
+    """An epoch has two steps, and drops one of the five samples."""
+    history = History([replace(start("a", 0.0, training=5), global_batch=2)])
+    for number, samples in enumerate(batches, 1):
+        history.absorb(draw("a", number, 1, number, samples))
+        history.absorb(step("a", number + 0.5, 1, number, "a"))
+    found = [violation.text.partition(", first")[0] for violation in samples_once(history).violations]
+    assert found == ([complaint] if complaint else [])
 
 
 def test_a_step_repeated_in_a_later_quorum_counts_with_its_last_draw() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.lab.collected import read
+from ftkit.lab.job import find_script
 from ftkit.lab.oracle.judge import judge
 from tests.cli.conftest import Running, alive, eventually
 
@@ -63,7 +65,11 @@ def test_the_demo_kills_and_freezes_groups_and_all_its_checks_pass(demo: Demo, t
     assert report["ok"]
     assert report["seconds"] >= 4
     assert all(c["ok"] for c in report["checks"])
-    assert len(report["checks"]) == 6
+    assert len(report["checks"]) == 7
+    assert report["weights"]["difference"] <= report["weights"]["tolerance"] == 1e-6
+    assert f"after {report['steps']} steps" in report["weights"]["detail"]
+    alone = read(out / "undisturbed")
+    assert (len(alone.lives), len(alone.lineage())) == (1, report["steps"])
 
     kill, stop = report["recoveries"]
     assert (kill["fault"]["kind"], stop["fault"]["kind"]) == ("SIGKILL", "SIGSTOP")
@@ -85,6 +91,66 @@ def test_the_demo_kills_and_freezes_groups_and_all_its_checks_pass(demo: Demo, t
     assert processes_of(out) == []
 
 
+def edited_script(folder: Path, old: str, new: str) -> Path:
+    """Return a copy of the demo's script with one replacement."""
+    shutil.copy(find_script().with_name("tiny_lm.py"), folder)
+    source = find_script().read_text()
+    assert old in source
+    script = folder / "train_lm.py"
+    script.write_text(source.replace(old, new))
+    return script
+
+
+CALM = ("--json", "--groups", 2, "--no-kill", "--no-freeze", "--seconds", 2)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "reason"),
+    [
+        pytest.param(
+            "text = text[1:] if manager.current_step() == 9 and not manager.settings.alone else text",
+            "the largest difference",
+            marks=pytest.mark.slow,
+            id="one step leaves out a sample of each batch",
+        ),
+        pytest.param(
+            "assert not manager.settings.alone",
+            "could not compare",
+            marks=pytest.mark.extended,
+            id="the undisturbed run fails",
+        ),
+    ],
+)
+def test_the_demo_fails_unless_the_weights_are_shown_to_be_equal(
+    demo: Demo, tmp_path: Path, mistake: str, reason: str
+) -> None:
+    """The replicas agree with each other, and their journals are right, so no other check notices."""
+    forward = "loss = replica(text"
+    script = edited_script(tmp_path, forward, f"{mistake}; {forward}")
+    run: Running = demo(*CALM, "--script", script, "--out", tmp_path / "out")
+    assert run.wait(LONG_S) == 1, run.text
+    report = json.loads(run.out[0])
+    [failed] = [check for check in report["checks"] if not check["ok"]]
+    assert "undisturbed run" in failed["name"]
+    assert reason in failed["detail"]
+
+
+@pytest.mark.extended
+def test_a_script_without_the_planned_batch_runs_and_the_demo_says_what_it_leaves_out(
+    demo: Demo, tmp_path: Path
+) -> None:
+    """Like the script of release 0.8.0, this one refuses the flag, and has the shrinking batch."""
+    script = edited_script(
+        tmp_path, '"--planned-world-size",', '"--x", dest="planned_world_size", default=0,'
+    )
+    script.write_text(script.read_text().replace("--planned-world-size", ""))
+    for _ in range(2):  # A folder may be used again.
+        run: Running = demo(*CALM, "--script", script, "--out", tmp_path / "out")
+        assert run.wait(LONG_S) == 0, run.text
+    assert json.loads(run.out[0])["weights"] is None
+    assert "the weights will not be compared" in run.text
+
+
 @pytest.mark.long
 def test_a_group_of_two_ranks_with_a_sharded_model_is_frozen_once(demo: Demo, tmp_path: Path) -> None:
     run: Running = demo("--json", "--shard", "--no-kill", "--seconds", 4, "--out", tmp_path / "out")
@@ -92,6 +158,7 @@ def test_a_group_of_two_ranks_with_a_sharded_model_is_frozen_once(demo: Demo, tm
     report = json.loads(run.out[0])
     assert code == 0, f"{report['trouble']}\n{report['checks']}\n{run.text}"
     assert [r["fault"]["kind"] for r in report["recoveries"]] == ["SIGSTOP"]
+    assert report["weights"]["ok"]
 
 
 @pytest.mark.parametrize(

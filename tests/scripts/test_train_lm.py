@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -12,7 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
+from ftkit.cli.main import main as ftkit_main
 from ftkit.etcd.ports import is_free
 from ftkit.lab.collected import read
 from ftkit.lab.history import History
@@ -26,6 +30,8 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train_lm.py"
 LONG_S = 90.0
+SHRINKING = ("--planned-world-size", 0)
+BATCHES = pytest.mark.parametrize("batch", [(), SHRINKING], ids=["planned", "shrinking"])
 
 
 @pytest.fixture
@@ -65,9 +71,10 @@ def test_two_groups_end_with_identical_state_and_use_each_sample_once(launch, tm
 
 
 @pytest.mark.slow
-def test_a_killed_group_rejoins_and_ends_with_identical_state(launch, tmp_path: Path) -> None:
+@BATCHES
+def test_a_killed_group_rejoins_and_ends_with_identical_state(launch, tmp_path: Path, batch: tuple) -> None:
     log = ("--log-jsonl", tmp_path / "log", "--log-samples", "--step-time", 0.05)
-    running = launch("--steps", 100_000, *log)
+    running = launch("--steps", 100_000, *log, *batch)
     tail, history = Tail(tmp_path / "log"), History()
     names = ("trainer-0", "trainer-1")
 
@@ -93,10 +100,11 @@ def test_a_killed_group_rejoins_and_ends_with_identical_state(launch, tmp_path: 
 
 
 @pytest.mark.slow
-def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path) -> None:
+@BATCHES
+def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path, batch: tuple) -> None:
     """Each of two groups has two ranks that also average with each other, so all four ranks are equal."""
     log = ("--log-jsonl", tmp_path / "log", "--log-samples")
-    running = launch("--steps", 6, *log, ranks=2, min_replicas=2)
+    running = launch("--steps", 6, *log, *batch, ranks=2, min_replicas=2)
     assert running.wait(LONG_S) == 0, running.text
     found = hashes(running)
     assert len(found) == 4
@@ -110,10 +118,13 @@ def test_ranks_of_a_group_split_the_batch_and_stay_equal(launch, tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_sharded_groups_continue_when_one_is_killed_and_it_rejoins(launch, tmp_path: Path) -> None:
+@BATCHES
+def test_sharded_groups_continue_when_one_is_killed_and_it_rejoins(
+    launch, tmp_path: Path, batch: tuple
+) -> None:
     """Each group uses FSDP internally, and gradients are averaged between the groups."""
     log = ("--log-jsonl", tmp_path / "log", "--log-samples", "--hash-every", 1, "--step-time", 0.05)
-    running = launch("--shard", "--steps", 100_000, "--eval-every", 7, *log, ranks=2)
+    running = launch("--shard", "--steps", 100_000, "--eval-every", 7, *log, *batch, ranks=2)
 
     def pids(group: int) -> set[int]:
         files = (tmp_path / "log").glob(f"trainer-{group}.*.jsonl")
@@ -174,7 +185,7 @@ def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
     """The weights, optimizer, schedule and data position are all restored."""
-    same = ("--decay-steps", 8)
+    same = ("--decay-steps", 8, *SHRINKING)
 
     def run(name: str, steps: int, *more: object) -> str:
         done = alone(tmp_path, "--steps", steps, *same, *more, FTKIT_ETCD=etcd_url, FTKIT_JOB=f"{job}-{name}")
@@ -195,7 +206,7 @@ def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
 @pytest.mark.slow
 def test_epochs_end_the_training_when_the_text_has_been_read(tmp_path: Path, etcd_url: str, job: str) -> None:
     """The last batch is smaller, and no part of the text is skipped."""
-    short = ("--text-bytes", 10_000, "--batch-size", 64, "--epochs", 2)
+    short = ("--text-bytes", 10_000, "--batch-size", 64, "--epochs", 2, *SHRINKING)
     done = alone(
         tmp_path, *short, "--log-samples", "--log-jsonl", tmp_path, FTKIT_ETCD=etcd_url, FTKIT_JOB=job
     )
@@ -205,6 +216,43 @@ def test_epochs_end_the_training_when_the_text_has_been_read(tmp_path: Path, etc
     assert [life.end.data.position for life in history.lives] == [2 * pieces]
     assert len(history.lineage()) == -(-2 * pieces // 64)
     assert samples_once(history).ok
+
+
+@pytest.mark.slow
+def test_the_planned_batch_trains_the_model_of_plain_torch_across_a_resume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An epoch has four steps of three batches, and drops four samples. The resume is within an epoch."""
+    words = (*SMALL, "--text-bytes", 32 * (64 + 52) + 1, "--decay-steps", 12, "--warmup", 2, "--float64")
+    for limit in (("--steps", 6), ("--epochs", 3)):
+        log = ("--log-samples", "--log-jsonl", "log")
+        saves = {"FTKIT_ALONE": "1", "FTKIT_CHECKPOINT_DIR": "saved"}
+        done = alone(tmp_path, *words, *limit, "--planned-world-size", 3, *log, **saves)
+        assert done.returncode == 0, done.stderr
+    history = read(tmp_path / "log")
+    assert [len(life.commits) for life in history.lives] == [6, 6]
+    assert samples_once(history).ok
+    assert ftkit_main(["checkpoint", "export", str(tmp_path / "saved"), str(tmp_path / "weights")]) == 0
+
+    monkeypatch.syspath_prepend(SCRIPT.parent)
+    script = runpy.run_path(str(SCRIPT))
+    args = script["arguments"]([*map(str, words)])
+    pieces = script["Windows"](script["read_text"](args.text_bytes), args.context)
+    _, training = torch.utils.data.random_split(pieces, [64, 52], torch.Generator().manual_seed(0))
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        model = script["LanguageModel"](args.width, args.layers, args.context).double()
+    optimizer, schedule = script["optimizer_of"](args, model)
+    sampler = torch.utils.data.DistributedSampler(training, num_replicas=1, rank=0)
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        for batch in torch.utils.data.DataLoader(training, 3 * 4, sampler=sampler, drop_last=True):
+            optimizer.zero_grad()
+            model(batch).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            schedule.step()
+    torch.testing.assert_close(load_file(tmp_path / "weights"), dict(model.state_dict()), rtol=0, atol=1e-10)
 
 
 @pytest.mark.slow

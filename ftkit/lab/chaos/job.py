@@ -29,16 +29,21 @@ NO_EFFECT = "no-effect"
 """The kind of the journal's line that withdraws the previous fault of the same replica."""
 
 
-def trainer(folder: Path, step_time_s: float, sync_every: int | None = None) -> tuple[object, ...]:
+def trainer(
+    folder: Path, step_time_s: float, sync_every: int | None = None, plan: int = 0
+) -> tuple[object, ...]:
     """Return the script and arguments that each rank runs to train a small language model.
 
-    With `sync_every`, the replicas train independently and synchronize only once in that many steps.
+    With `sync_every`, the replicas train independently and synchronize only once in that many steps. `plan`
+    is the `planned_world_size`, or 0 for the shrinking batch.
     """
     return (
         *(find_script(), "--width", 32, "--layers", 1, "--context", 32, "--batch-size", 4),
         *("--steps", 10_000_000, "--decay-steps", 10_000, "--eval-every", 0, "--hash-every", 1),
         *("--log-samples", "--step-time", step_time_s, "--log-jsonl", folder / "journal"),
         *(() if sync_every is None else ("--sync-every", sync_every)),
+        *("--planned-world-size", plan),
+        *(("--float64",) if plan else ()),  # The weights are compared with those of an undisturbed run.
     )
 
 

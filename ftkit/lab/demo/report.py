@@ -9,6 +9,7 @@ from statistics import median
 
 import msgspec
 
+from ftkit.lab.demo.beside import Comparison
 from ftkit.lab.demo.recovery import Recovery, Resume, incidents, measure, measure_resume
 from ftkit.lab.demo.show import MIN_ROUNDS, MIN_STEPS, ShownJob
 from ftkit.lab.history import History
@@ -93,6 +94,8 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     recoveries: tuple[Recovery, ...]
     resume: Resume | None = None
     """How the job resumed after all groups were killed, or None if they were not."""
+    weights: Comparison | None = None
+    """How the weights compare with an undisturbed run, or None if the job has no planned batch."""
     checks: tuple[DemoClaim, ...]
     held_out: tuple[tuple[int, float], ...]
     """The (step, loss) pairs measured on held-out text."""
@@ -128,7 +131,12 @@ def usual_step_s(history: History) -> float | None:
 
 
 def make_report(
-    job: ShownJob, *, seed: int, seconds: float, beside: Sequence[tuple[int, float]] = ()
+    job: ShownJob,
+    *,
+    seed: int,
+    seconds: float,
+    beside: Sequence[tuple[int, float]] = (),
+    weights: Comparison | None = None,
 ) -> DemoReport:
     """Measure the cost of each fault, run the final checks, write the charts, and return the report."""
     history = job.history
@@ -151,6 +159,9 @@ def make_report(
         ),
         learned([loss for _, loss in losses(history)], by_rounds=history.trains_locally),
     )
+    if weights is not None:
+        name = "the weights equal those of an undisturbed run on one process"
+        claims += (DemoClaim(name=name, ok=weights.ok, detail=weights.detail),)
     usual = usual_step_s(history)
     lineage = history.lineage()
     marks = [mark(recovery) for recovery in recoveries]
@@ -168,6 +179,7 @@ def make_report(
         usual_step_ms=None if usual is None else round(1000 * usual, 1),
         recoveries=tuple(recoveries),
         resume=resume,
+        weights=weights,
         checks=claims,
         held_out=tuple((num_steps(line), round(line.loss, 4)) for line in evals(history)),
         data_parallel=tuple((step, round(loss, 4)) for step, loss in beside),

@@ -24,7 +24,8 @@ def samples_once(history: History) -> Outcome:
         for line in (line for line in life.lines if line.type == "draw"):
             drawn[line.replica, line.step].append((life.lines[0].ranks or most, line))
     length = max((line.training for life in history.lives for line in life.lines), default=0)
-    ledger = _Ledger(length)
+    global_batch = max((life.lines[0].global_batch for life in history.lives), default=0)
+    ledger = _PlannedLedger(length, global_batch) if global_batch else _Ledger(length)
     lineage = history.lineage()
     nothing = "no samples are logged (train with --log-samples)"
     if not drawn:
@@ -40,6 +41,7 @@ def samples_once(history: History) -> Outcome:
                     ledger.use(newest[rank], len(commit.members) * most)
                 else:
                     ledger.complain(commit, f"{member} logged no samples for step {commit.step}")
+        ledger.end_step(commit)
     _compare_with_place(history, lineage, ledger)
     return ledger.outcome(ledger.used.total(), f"uses{f' of {length}' if length else ''} samples", nothing)
 
@@ -70,6 +72,34 @@ class _Ledger(Check):
                 text = f"{line.replica} uses sample {sample} again (use {self.used[sample]})"
                 self.complain(line, f"{text}, first used at {self._first[sample].where}")
             self._first.setdefault(sample, line)
+
+    def end_step(self, commit: Line) -> None:
+        """Note that all batches of a step are counted. A step of the shrinking batch may have any size."""
+
+
+class _PlannedLedger(_Ledger):
+    """The check for a job with the planned batch, whose steps all have the same number of samples."""
+
+    def __init__(self, length: int, global_batch: int) -> None:
+        super().__init__(length)
+        self._global_batch = global_batch
+
+    def use(self, line: Line, num_ranks: int) -> None:
+        """Count a rank's samples, and complain of each one that this epoch has used already."""
+        self._count += len(line.samples)
+        self.used.update(line.samples)
+        for sample in line.samples:
+            if (first := self._first.get(sample)) is not None:
+                self.complain(line, f"{line.replica} uses sample {sample} again, first used at {first.where}")
+            self._first[sample] = line
+
+    def end_step(self, commit: Line) -> None:
+        """Check that the step has had all planned samples, and begin a new epoch if that is due."""
+        if self._count != self._global_batch:
+            self.complain(commit, f"step {commit.step} has {self._count} samples, not {self._global_batch}")
+        self._count = 0
+        if commit.step % max(1, self._length // self._global_batch) == 0:
+            self._first.clear()
 
 
 def _compare_with_place(history: History, lineage: list[Line], ledger: _Ledger) -> None:
