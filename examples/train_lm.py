@@ -3,18 +3,17 @@
 
     python examples/train_lm.py --planned-world-size 6                       one process runs six batches
     ftkit launch --groups 3 -- examples/train_lm.py --planned-world-size 6   three replicas run two each
-    ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_lm.py      two ranks each (--shard: FSDP2)
     ftkit launch --groups 3 -- examples/train_lm.py --sync-every 50          DiLoCo, with rounds of 50 steps
     export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a                one of four, under torchrun:
-    torchrun --nproc-per-node 2 examples/train_lm.py --planned-world-size 8
+    torchrun --nproc-per-node 2 examples/train_lm.py --planned-world-size 8  (add --shard for FSDP2)
 
 Read `train` first, which has the recommended loop. You can kill one of several groups at any moment. The
 others repeat the step in flight and take over its batches, so the job trains the same model. The group
 receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use ftkit.
 
 Two further loops use `ftkit.DataLoader` instead of the planned batch. `train_locally` does so because
-DiLoCo's replicas share no steps. `train_with_shrinking_batch` does so to show ftkit's wrappers one by one,
-with a checkpoint of the script's own.
+DiLoCo's replicas share no steps. `train_with_shrinking_batch` runs if no plan is set. It shows ftkit's
+wrappers one by one, with a checkpoint of the script's own.
 """
 
 import argparse
@@ -60,7 +59,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         "--planned-world-size",
         type=int,
         metavar="N",
-        help="batches per step (default: one per rank that the job starts with; 0: the shrinking batch)",
+        help="batches per step; recommended (default: FTKIT_PLANNED_WORLD_SIZE, or else the shrinking batch)",
     )
     add("--width", type=int, default=128, help="size of the hidden states (default: 128)")
     add("--layers", type=int, default=4, help="number of transformer blocks (default: 4)")
@@ -107,16 +106,20 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
     if args.fp16 and (args.shard or args.sync_every or args.checkpoint or args.float64):
         parser.error("--fp16 cannot be combined with --shard, --sync-every, --checkpoint or --float64")
-    if args.planned_world_size and (args.sync_every or args.checkpoint):
-        parser.error("--planned-world-size cannot be combined with --sync-every or --checkpoint")
+    if is_planned(args) and (args.sync_every or args.checkpoint):
+        parser.error("a planned world size cannot be combined with --sync-every or --checkpoint")
     return args
+
+
+def is_planned(args: argparse.Namespace) -> bool:
+    """Return whether the script's flag or the launcher has set a plan."""
+    return args.planned_world_size is not None or bool(os.environ.get("FTKIT_PLANNED_WORLD_SIZE"))
 
 
 def train(args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor) -> None:
     """Train with the planned batch. The weights depend neither on faults nor on the number of replicas."""
     # ftkit: the manager finds the other groups. Each step trains on one batch for each planned rank.
     manager = ftkit.Manager(
-        planned_batch=True,
         planned_world_size=args.planned_world_size,
         min_replicas=args.min_replicas,
         etcd=which_etcd(),
@@ -540,10 +543,10 @@ def main(argv: list[str] | None = None) -> None:
 
     if args.sync_every:
         train_locally(args, model, training, held_out_batch)
-    elif args.checkpoint or args.planned_world_size == 0:
-        train_with_shrinking_batch(args, model, training, held_out_batch)
-    else:
+    elif is_planned(args):
         train(args, model, training, held_out_batch)
+    else:
+        train_with_shrinking_batch(args, model, training, held_out_batch)
 
 
 if __name__ == "__main__":

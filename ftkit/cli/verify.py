@@ -22,7 +22,8 @@ from ftkit.lab.oracle.judge import as_text, judge
 EXAMPLES = """\
 examples:
   train with full logging, then check the logs:
-    ftkit launch --groups 3 -- examples/train_lm.py --log-jsonl logs --log-samples --hash-every 1 --steps 500
+    ftkit launch --groups 3 -- examples/train_lm.py --planned-world-size 3 --steps 500 \\
+        --log-jsonl logs --log-samples --hash-every 1
     ftkit verify logs
   fail if a pause exceeded 5 s or if any check was skipped:
     ftkit verify logs --max-pause 5 --strict

@@ -140,9 +140,7 @@ def test_a_script_without_the_planned_batch_runs_and_the_demo_says_what_it_leave
     demo: Demo, tmp_path: Path
 ) -> None:
     """Like the script of release 0.8.0, this one refuses the flag, and has the shrinking batch."""
-    script = edited_script(
-        tmp_path, '"--planned-world-size",', '"--x", dest="planned_world_size", default=0,'
-    )
+    script = edited_script(tmp_path, '"--planned-world-size",', '"--x", dest="planned_world_size",')
     script.write_text(script.read_text().replace("--planned-world-size", ""))
     for _ in range(2):  # A folder may be used again.
         run: Running = demo(*CALM, "--script", script, "--out", tmp_path / "out")

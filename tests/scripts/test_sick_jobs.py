@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.usefixtures("fork_server"), pytest.mark.slow, pytest.m
 extended = pytest.mark.extended
 
 SCRIPT = Path(__file__).with_name("sick_script.py")
-LM = ("lm", *SMALL, "--planned-world-size", 0, "--log-jsonl", "log", "--log-samples")
+LM = ("lm", *SMALL, "--log-jsonl", "log", "--log-samples")
 EPOCH = ("--text-bytes", 12_000, "--epochs", 1)
 
 

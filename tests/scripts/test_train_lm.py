@@ -30,8 +30,7 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "train_lm.py"
 LONG_S = 90.0
-SHRINKING = ("--planned-world-size", 0)
-BATCHES = pytest.mark.parametrize("batch", [(), SHRINKING], ids=["planned", "shrinking"])
+BATCHES = pytest.mark.parametrize("batch", [("--planned-world-size", 4), ()], ids=["planned", "shrinking"])
 
 
 @pytest.fixture
@@ -185,7 +184,7 @@ def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:
     """The weights, optimizer, schedule and data position are all restored."""
-    same = ("--decay-steps", 8, *SHRINKING)
+    same = ("--decay-steps", 8)
 
     def run(name: str, steps: int, *more: object) -> str:
         done = alone(tmp_path, "--steps", steps, *same, *more, FTKIT_ETCD=etcd_url, FTKIT_JOB=f"{job}-{name}")
@@ -206,7 +205,7 @@ def test_a_run_resumed_from_a_checkpoint_ends_like_one_that_was_not_interrupted(
 @pytest.mark.slow
 def test_epochs_end_the_training_when_the_text_has_been_read(tmp_path: Path, etcd_url: str, job: str) -> None:
     """The last batch is smaller, and no part of the text is skipped."""
-    short = ("--text-bytes", 10_000, "--batch-size", 64, "--epochs", 2, *SHRINKING)
+    short = ("--text-bytes", 10_000, "--batch-size", 64, "--epochs", 2)
     done = alone(
         tmp_path, *short, "--log-samples", "--log-jsonl", tmp_path, FTKIT_ETCD=etcd_url, FTKIT_JOB=job
     )

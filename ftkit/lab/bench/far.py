@@ -45,7 +45,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         )
     if why_not := missing():
         raise ConfigError(f"--link needs network namespaces: {why_not}")
-    model = (*MODEL, "--decay-steps", steps, "--planned-world-size", 0)
+    model = (*MODEL, "--decay-steps", steps)
     each = ("--batch-size", BATCH, *model)
     local = (
         *("--sync-every", args.sync_every, "--sync-delay", "any", "--eval-every", steps),

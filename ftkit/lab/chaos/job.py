@@ -42,8 +42,7 @@ def trainer(
         *("--steps", 10_000_000, "--decay-steps", 10_000, "--eval-every", 0, "--hash-every", 1),
         *("--log-samples", "--step-time", step_time_s, "--log-jsonl", folder / "journal"),
         *(() if sync_every is None else ("--sync-every", sync_every)),
-        *("--planned-world-size", plan),
-        *(("--float64",) if plan else ()),  # The weights are compared with those of an undisturbed run.
+        *(("--planned-world-size", plan, "--float64") if plan else ()),  # The weights will be compared.
     )
 
 
