@@ -7,7 +7,7 @@ from collections import Counter
 import msgspec
 
 from ftkit.lab.chaos.gauges import Growth
-from ftkit.lab.demo.beside import Comparison
+from ftkit.lab.demo.beside import WeightComparison
 from ftkit.lab.faults.strikes import Strike
 from ftkit.lab.oracle import judge
 from ftkit.lab.oracle.judge import Judgement
@@ -43,7 +43,7 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     """A description of each resource that grew by more than its limit."""
     audit: list[str] = []
     """The result of comparing `ftkit report` with the injected faults, if that was requested."""
-    weights: Comparison | None = None
+    weights: WeightComparison | None = None
     """How the weights compare with an undisturbed run, if the job has the planned batch."""
     verdict: Judgement
     folder: str

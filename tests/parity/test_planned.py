@@ -26,7 +26,7 @@ RULES = {
     ("A collective", "a collective cannot run"): """
         contrastive_loss_over_gathered_rows accelerate_with_a_teacher_a_registered_ema_and_gathers""",
     ("`SyncBatchNorm`", "SyncBatchNorm cannot run"): "sync_batch_norm sync_batchnorm_flag",
-    ("does not come from a prepared loader", "ftkit.parts"): "iterator_that_starts_again_after_a_restart",
+    ("has no prepared loader", "ftkit.parts"): "iterator_that_starts_again_after_a_restart",
     ("`ftkit.DataLoader`", "does not work with ftkit.DataLoader"): "global_batch_in_uneven_micro_batches",
     ("that each replica has of its own", "needs ftkit to divide the loader"): """
         stream_that_the_script_has_split shuffled_stream_that_the_script_has_split""",

@@ -30,7 +30,7 @@ Rounding causes differences of about 1e-10 in some thousand steps, and a single 
 """
 
 
-class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+class WeightComparison(msgspec.Struct, frozen=True, kw_only=True):
     """How a job's final weights compare with those of an undisturbed run on one process."""
 
     ok: bool
@@ -40,7 +40,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     tolerance: float = TOLERANCE
 
 
-def compare_weights(job: LocalJob) -> Comparison:
+def compare_weights(job: LocalJob) -> WeightComparison:
     """Run the script of a stopped job again on one process, and compare the final checkpoints of both.
 
     The script must be `train_lm.py` with a plan and in float64, and the job must have a `checkpoint_dir`.
@@ -60,15 +60,15 @@ def compare_weights(job: LocalJob) -> Comparison:
         ours = reading.result()
         theirs = _weights(checkpoints, steps)
     except (FtkitError, subprocess.SubprocessError) as error:
-        return Comparison(ok=False, detail=f"could not compare: {error}; see {job.logs}")
+        return WeightComparison(ok=False, detail=f"could not compare: {error}; see {job.logs}")
     if ours.shape != theirs.shape:
-        return Comparison(ok=False, detail="could not compare: the models have different sizes")
+        return WeightComparison(ok=False, detail="could not compare: the models have different sizes")
     difference = float((ours - theirs).abs().max())
     detail = (
         f"the largest difference among {len(ours):,} weights after {steps} steps is {difference:.1e}, "
         f"and the tolerance is {TOLERANCE:.0e}"
     )
-    return Comparison(ok=difference <= TOLERANCE, detail=detail, difference=difference)
+    return WeightComparison(ok=difference <= TOLERANCE, detail=detail, difference=difference)
 
 
 def _weights(directory: object, step: int) -> torch.Tensor:

@@ -9,7 +9,7 @@ from statistics import median
 
 import msgspec
 
-from ftkit.lab.demo.beside import Comparison
+from ftkit.lab.demo.beside import WeightComparison
 from ftkit.lab.demo.recovery import Recovery, Resume, incidents, measure, measure_resume
 from ftkit.lab.demo.show import MIN_ROUNDS, MIN_STEPS, ShownJob
 from ftkit.lab.history import History
@@ -94,7 +94,7 @@ class DemoReport(msgspec.Struct, frozen=True, kw_only=True):
     recoveries: tuple[Recovery, ...]
     resume: Resume | None = None
     """How the job resumed after all groups were killed, or None if they were not."""
-    weights: Comparison | None = None
+    weights: WeightComparison | None = None
     """How the weights compare with an undisturbed run, or None if the job has no planned batch."""
     checks: tuple[DemoClaim, ...]
     held_out: tuple[tuple[int, float], ...]
@@ -136,7 +136,7 @@ def make_report(
     seed: int,
     seconds: float,
     beside: Sequence[tuple[int, float]] = (),
-    weights: Comparison | None = None,
+    weights: WeightComparison | None = None,
 ) -> DemoReport:
     """Measure the cost of each fault, run the final checks, write the charts, and return the report."""
     history = job.history
