@@ -46,7 +46,7 @@ CLAIMS = {
             "a_replica_that_restarts_into_a_running_job_does_not_use_storage",
             "an_older_live_state_yields_to_a_newer_checkpoint",
         ],
-        "used only if no live replica has trained, and its step is later": [
+        "no running replica has a trained state to send, and the file is from a later step": [
             "a_running_job_wins_over_a_later_checkpoint_of_the_script",
             "the_scripts_checkpoint_wins_only_with_a_later_step",
             "the_latest_checkpoint_that_any_starting_replica_has_loaded_wins",
@@ -125,7 +125,7 @@ CLAIMS = {
             "a_crash_at_any_point_of_a_trainer_save_leaves_a_checkpoint",
             "a_crash_at_any_point_of_save_state_leaves_a_checkpoint",
         ],
-        "receives its peers' state, and raises the error only if no peer has trained": [
+        "It raises the error only if no peer has a trained state to send": [
             "grpo_continues_with_one_replica_and_heals_one_whose_checkpoint_is_unreadable",
             "a_damaged_checkpoint_is_an_error_if_no_peer_holds_the_state",
             "load_state_does_not_start_over_if_no_checkpoint_can_be_read",
