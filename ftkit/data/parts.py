@@ -118,7 +118,13 @@ class Parts:
     def __getattr__(self, name: str) -> NoReturn:
         raise _NoAttribute(_UNOPENED)
 
-    __getitem__ = __setitem__ = __iter__ = __len__ = keys = _refuse
+    __getitem__ = __setitem__ = __iter__ = __len__ = __reduce__ = keys = _refuse
+
+    def __copy__(self) -> Parts:
+        """Allow a shallow copy. `deepcopy` and `torch.save` would read the batch, and call `__reduce__`."""
+        copied = Parts(self._manager, self._draw, self._move)
+        copied._destination = self._destination
+        return copied
 
     @classmethod
     def __torch_function__(cls, *_: object, **__: object) -> NoReturn:

@@ -4,6 +4,7 @@
 """
 
 import copy
+import io
 import random
 from contextlib import suppress
 
@@ -260,6 +261,9 @@ def test_sync_batchnorm_is_refused_even_on_a_replica_without_peers(replicas):
         lambda model, item: [*item],
         lambda model, item: dict(**item),
         lambda model, item: item.cuda(),
+        lambda model, item: torch.save({"batch": item}, io.BytesIO()),
+        lambda model, item: copy.deepcopy(item),
+        lambda model, item: model(copy.copy(item)),
     ],
 )
 def test_a_script_without_parts_is_told_to_use_them(replicas, use):
@@ -325,6 +329,15 @@ def test_other_ways_to_train_are_refused(replicas):
             pass
 
     replicas(1, run, **THREE)
+
+
+def test_a_shallow_copy_of_an_item_has_its_parts():
+    with ftkit.Manager(alone=True, planned_world_size=2) as manager:
+        _, loader = ftkit.prepare(manager, network(), DataLoader(ROWS, 4))
+        item = next(iter(loader))
+        copied, original = ([*ftkit.parts(one)] for one in (copy.copy(item), item))
+    assert len(copied) == 2
+    torch.testing.assert_close(copied, original)
 
 
 def test_further_replicas_are_spares():
