@@ -25,6 +25,10 @@
 #   make newest        run the check with the newest release of every dependency
 #   make emulated      run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
 #
+# Everything:
+#   make tiers         run the long tests, emulated, oldest and newest in order, and print one table; takes many hours
+#                      (ARGS="chaos emulated" runs only those tiers; the next call continues a stopped run)
+#
 # Products:
 #   make docs          build the manual and the API reference into build/site
 #   make benchmarks    measure on an idle machine, and write the tables of docs/benchmarks.md
@@ -50,7 +54,7 @@ RESUME  = --results=build/results/$@.jsonl --resume
 # Without cached bytecode, each new process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak soak-planned soak-shrinking generated benchmarks oldest newest emulated release clean
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak soak-planned soak-shrinking generated benchmarks oldest newest emulated tiers release clean
 
 help:
 	@sed -n '3,/^$$/s/^# \{0,1\}//p' Makefile
@@ -180,6 +184,9 @@ venv-with:
 
 emulated: venv-with
 	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(RESUME) $(ARGS)
+
+tiers: $(STAMP)
+	@$(BIN)/python scripts/tiers.py $(ARGS)
 
 release: $(STAMP)
 	@$(BIN)/python scripts/package.py --release $(ARGS)

@@ -4,6 +4,9 @@
 same code are left out, and the summary gives the total of all pieces. A run in which nothing is left to do
 succeeds. An edit of any file that git does not ignore, or another version of a package, starts a new total.
 
+`scripts/tiers.py` adds `--commit HASH`, with which the total continues after a repair. The run then leaves
+out the tests that have passed on any commit, and those that have failed on this one.
+
 `--piece K/N` runs only the K-th of N pieces, so that N machines can divide a tier.
 """
 
@@ -32,6 +35,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--resume", action="store_true", help="leave out the tests that have passed in --results"
     )
+    parser.addoption("--commit", help="store results under this name, and let --resume count other commits")
     parser.addoption("--piece", type=_piece, default=(1, 1), help="run only the piece K/N of the tests")
 
 
@@ -93,6 +97,12 @@ def cpu_s(pid: int | str = "self") -> float:
     return total
 
 
+def _reason_for_skip(report: pytest.TestReport) -> str:
+    if hasattr(report, "wasxfail"):
+        return f"expected to fail: {report.wasxfail}"
+    return " ".join(report.longrepr[2].removeprefix("Skipped: ").split())
+
+
 class Results:
     """Measures in each worker, and writes the file in the process that controls the run."""
 
@@ -101,28 +111,36 @@ class Results:
         self._is_worker = hasattr(config, "workerinput")
         self._running: dict[str, str] = {}
         self._outcomes: Counter[str] = Counter()
-        self._passed: set[str] = set()
-        self._left_out = 0
+        self._reasons: dict[str, str] = {}
+        self._settled: dict[str, str] = {}
+        self._left_out: list[str] = []
         if self._is_worker:
-            self._passed = set(config.workerinput["passed"])
+            self._settled = config.workerinput["settled"]
             return
-        self._code = fingerprint(config.rootpath)
+        self._code = config.option.commit or fingerprint(config.rootpath)
         if config.option.resume:
-            earlier = (record for record in read(self._path) if record["code"] == self._code)
-            latest = {record["test"]: record["outcome"] for record in earlier}
-            self._passed = {test for test, outcome in latest.items() if outcome == "passed"}
+            self._settled = self._read_settled(spans_commits=bool(config.option.commit))
         self._path.parent.mkdir(parents=True, exist_ok=True)
+
+    def _read_settled(self, spans_commits: bool) -> dict[str, str]:
+        """Return the outcomes of the tests that do not run again."""
+        records = [record for record in read(self._path) if spans_commits or record["code"] == self._code]
+        settled = {}
+        for test, record in {record["test"]: record for record in records}.items():
+            has_failed_here = record["outcome"] == "failed" and record["code"] == self._code
+            if record["outcome"] == "passed" or (spans_commits and has_failed_here):
+                settled[test] = record["outcome"]
+        return settled
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node) -> None:
-        node.workerinput["passed"] = sorted(self._passed)
+        node.workerinput["settled"] = self._settled
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]):
         yield  # The total covers only the tests that all other plugins have selected.
-        remaining = [item for item in items if item.nodeid not in self._passed]
-        self._left_out = len(items) - len(remaining)
-        items[:] = remaining
+        self._left_out = [self._settled[item.nodeid] for item in items if item.nodeid in self._settled]
+        items[:] = [item for item in items if item.nodeid not in self._settled]
         if self._is_worker:
             config.workeroutput["left_out"] = self._left_out
 
@@ -150,12 +168,16 @@ class Results:
         if self._is_worker:
             return
         outcome = max(self._running.pop(report.nodeid, "passed"), report.outcome, key=_OUTCOMES.index)
+        if report.skipped:
+            self._reasons[report.nodeid] = _reason_for_skip(report)
         if report.when in ("setup", "call"):
             self._running[report.nodeid] = outcome
             return
         self._outcomes[outcome] += 1
         times = getattr(report, "times", {})  # A worker that has crashed reports none.
         record = {"test": report.nodeid, "outcome": outcome, **times, "code": self._code}
+        if outcome == "skipped":
+            record["reason"] = self._reasons.pop(report.nodeid)
         with self._path.open("a") as file:
             file.write(json.dumps(record) + "\n")
 
@@ -163,10 +185,12 @@ class Results:
         self._not_run = session.testscollected - self._outcomes.total()
         if self._left_out and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
             session.exitstatus = pytest.ExitCode.OK
+        if "failed" in self._left_out and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter) -> None:
         if self._left_out:
-            total = self._outcomes + Counter(passed=self._left_out)
+            total = self._outcomes + Counter(self._left_out)
             counts = ", ".join(f"{total[outcome]} {outcome}" for outcome in _OUTCOMES)
             terminalreporter.write_line(f"All pieces on this code: {counts}, {self._not_run} not run yet.")
             terminalreporter.write_line(f"To run them all again, delete {self._path}.")

@@ -1,0 +1,135 @@
+"""`make tiers` continues a stopped run, and says "passed" only of a tier whose tests have all passed.
+
+The tests run the real make, git and pytest on a project whose Makefile has tiny tiers.
+"""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts import tiers
+
+ROOT = Path(__file__).parents[2]
+pytestmark = pytest.mark.slow
+
+MAKEFILE = f"""
+export PYTEST_DISABLE_PLUGIN_AUTOLOAD = 1
+export PYTHONPATH = {ROOT}
+chaos emulated:
+\t@{sys.executable} -m pytest -p tests.results test_$@.py $(ARGS)
+soak-planned:
+\t@echo soak$(ARGS) >>build/ran; test ! -e build/broken
+"""
+CHAOS = """
+import os, pathlib, signal, pytest
+
+@pytest.fixture(autouse=True)
+def note(request):
+    with open("build/ran", "a") as file:
+        print(request.node.name, file=file)
+
+def test_a(): pass
+def test_b(): assert not os.path.exists("build/broken")
+def test_c():
+    if os.path.exists("build/stop"):
+        os.kill(os.getppid(), signal.SIGKILL)
+        os._exit(1)
+def test_d(): pytest.skip("needs a moon")
+"""
+
+
+class Project:
+    def __init__(self, root, capsys):
+        self.root, self._capsys = root, capsys
+        (root / "build").mkdir()
+        self._git("init", "-q")
+        files = {"Makefile": MAKEFILE, ".gitignore": "build\n__pycache__\n", "pytest.ini": ""}
+        emulated = "import pytest\ndef test_gpu(): pytest.skip('needs a GPU')\n"
+        self.commit(files | {"test_chaos.py": CHAOS, "test_emulated.py": emulated})
+
+    def _git(self, *words):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
+        return subprocess.check_output(["git", *identity, *words], cwd=self.root, text=True).strip()
+
+    def commit(self, files):
+        for name, text in files.items():
+            (self.root / name).write_text(text)
+        self._git("add", ".")
+        self._git("commit", "-qm", "change", "--allow-empty")
+        self.head = self._git("rev-parse", "--short=8", "HEAD")
+
+    def run(self, *names):
+        """Return the exit code, and what has run."""
+        (self.root / "build/ran").write_text("")
+        code = tiers.run(self.root, [*names])
+        self.output = self._capsys.readouterr().out
+        return code, (self.root / "build/ran").read_text().split()
+
+    def row(self, name):
+        """Return the result, the commits and the numbers of tests."""
+        cells = re.search(rf"^\| {name} \|(.*)\|$", self.output, re.M)[1].split("|")
+        result, commits, _, *numbers = map(str.strip, cells)
+        return result, commits, " ".join(numbers).strip()
+
+
+@pytest.fixture
+def project(tmp_path, capsys):
+    return Project(tmp_path, capsys)
+
+
+def test_a_failure_counts_until_a_new_commit_passes_and_only_the_rest_runs_again(project):
+    first = project.head
+    (project.root / "build/broken").touch()
+    assert project.run("soak-planned", "chaos") == (1, ["test_a", "test_b", "test_c", "test_d", "soak"])
+    assert project.row("chaos") == ("failed", first, "2 1 1")
+    assert project.row("soak-planned") == ("failed", first, "")
+    assert project.row("newest") == ("not run", "", "")
+    assert "chaos failed in test_chaos.py::test_b" in project.output
+    assert "chaos skipped 1: needs a moon" in project.output
+
+    (project.root / "build/broken").unlink()
+    assert project.run("chaos", "soak-planned") == (1, [])
+    project.commit({})
+    assert project.run("chaos", "soak-planned") == (0, ["test_b", "test_d", "soak"])
+    assert project.row("chaos") == ("passed", f"{first}, {project.head}", "3 0 1")
+    project.commit({})
+    assert project.run("chaos", "soak-planned") == (0, [])
+    assert f"other commits than {project.head}: chaos, soak-planned" in project.output
+
+
+def test_an_interrupted_tier_continues_without_retrying_its_failure(project):
+    for name in ("broken", "stop"):
+        (project.root / "build" / name).touch()
+    assert project.run("chaos", "soak-planned") == (1, ["test_a", "test_b", "test_c"])
+    assert project.row("chaos") == ("interrupted", project.head, "1 1 0")
+    for name in ("broken", "stop"):
+        (project.root / "build" / name).unlink()
+    assert project.run("chaos", "soak-planned") == (1, ["test_c", "test_d", "soak"])
+    assert project.row("chaos") == ("failed", project.head, "2 1 1")
+
+
+def test_a_failed_test_that_a_repair_has_renamed_counts_only_under_its_new_name(project):
+    (project.root / "build/broken").touch()
+    assert project.run("chaos")[0] == 1
+    project.commit({"test_chaos.py": CHAOS.replace("test_b(): assert not", "test_e(): assert")})
+    assert project.run("chaos") == (0, ["test_e", "test_d"])
+    assert project.row("chaos")[::2] == ("passed", "3 0 1")
+
+
+def test_a_tier_that_has_skipped_all_its_tests_has_not_passed(project):
+    assert project.run("emulated")[0] == 1
+    assert project.row("emulated") == ("failed", project.head, "0 0 1")
+
+
+def test_no_tier_runs_on_uncommitted_code(project):
+    (project.root / "test_chaos.py").write_text("def test_nothing(): pass\n")
+    assert project.run("chaos") == (2, [])
+    assert project.row("chaos")[0] == "not run"
+
+
+def test_the_tiers_include_each_job_of_the_weekly_workflow():
+    weekly = set(re.findall(r"^ {10}- ([a-z-]+)", (ROOT / ".github/workflows/long.yml").read_text(), re.M))
+    assert set(tiers.TIERS) == weekly - {"soak"} | {"soak-shrinking", "soak-planned", "oldest", "newest"}
