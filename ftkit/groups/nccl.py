@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import socket
 import time
+import weakref
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
@@ -112,16 +113,24 @@ class _NcclSession(Session):
         super().free()
         self._store = None
 
+    def _oldest(self) -> weakref.ref[Work] | None:
+        """Return the oldest pending collective, without keeping its tensors alive beyond their step.
+
+        Python returns the same reference object for as long as the caller holds it.
+        """
+        pending = tuple(self.pending)
+        return weakref.ref(pending[0]) if pending else None
+
     def _watch(self) -> None:
         """Abort the communicator when a collective fails, or when a collective or its launch times out."""
-        first: Work | None = None
+        first: weakref.ref[Work] | None = None
         since = 0.0
         while not (process_ends() or self._communicator.abort_over.wait(min(_LOOK_S, self._timeout_s / 20))):
             self.prune()
-            pending = tuple(self.pending)
+            oldest = self._oldest()
             launching_since = self._communicator.launching_since
-            if not pending or pending[0] is not first:
-                first = pending[0] if pending else None
+            if oldest is None or oldest is not first:
+                first = oldest
                 since = time.monotonic()
             if launching_since is not None:  # Earlier collectives cannot be queried during a launch.
                 if time.monotonic() - launching_since > self._timeout_s:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -84,6 +85,19 @@ def test_a_wait_that_times_out_leaves_the_collective_running(pair: Pair) -> None
     nccl_stand_in.device.finish(2)
     assert all(work.wait(LONG) for work in works)
     assert torch.equal(tensors[0], torch.full((3,), 2.0))
+
+
+def test_no_thread_keeps_a_collective_that_has_ended(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A collective holds its gradient bucket, so the next step would need a second one on the GPU."""
+    works = [group.allreduce(torch.ones(3)) for group in pair.groups]
+    time.sleep(3 * nccl._LOOK_S)  # The thread that checks for timeouts sees the pending collectives.
+    monkeypatch.setattr(nccl, "_LOOK_S", 1.0)
+    time.sleep(0.3)  # It now sleeps until the end of the test.
+    nccl_stand_in.device.finish(2)
+    assert all(work.wait(LONG) for work in works)
+    references = [weakref.ref(work) for work in works]
+    works.clear()
+    assert [reference() for reference in references] == [None, None]
 
 
 def test_synchronize_does_not_block_the_cpu(pair: Pair) -> None:
