@@ -28,7 +28,7 @@ def launch(start, folder, etcd_url, job, *flags):
     script = readme.script(2)
     for old, new in (
         ("Linear(1, 2)", "Linear(1, 2).cuda()"),
-        ("(batch)", "(batch.cuda())"),
+        ("model(part)", "model(part.cuda())"),
         ("(100)", "(1)"),
     ):
         assert old in script

@@ -81,4 +81,5 @@ def test_a_steady_step_costs_no_more_than_ddps_apart_from_its_votes(name, tmp_pa
     print(f"\n{name}: {dict(ours)} with ftkit, {dict(ddps)} with DDP")
     votes = 2 if spec.second_optimizer == "turns" else 1
     flags = 8 if spec.front == "trainer" else 0  # Trainer finds unused parameters; see `unused.Usage`.
-    assert ours - ddps <= Counter({"waits": votes, "to host": 12 * votes, "to device": flags})
+    loss = 8 if name == "trainer planned" else 0  # The logged loss is a sum over all planned batches.
+    assert ours - ddps <= Counter({"waits": votes, "to host": 12 * votes + loss, "to device": flags})
