@@ -23,7 +23,8 @@ with ftkit.Manager(config=config, config_exclude_keys=excluded) as manager:
         optimizer.step()
         print("stepped")
         time.sleep(0.05)
-    print("weight", model.module.weight.item())
+    # The ranks share an unbuffered stream, as under torchrun, so a line must be one write.
+    sys.stdout.write(f"weight {model.module.weight.item()}\\n")
 """
 
 
