@@ -50,6 +50,9 @@ else:
     for module in model.modules():  # A killed process loses its random state.
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0
+        # On such a CPU, bitsandbytes repacks a layer in its first evaluation, and can then no longer train.
+        if hasattr(module, "support_avx512bf16_for_cpu"):
+            module.support_avx512bf16_for_cpu = False
     lines = [line for line in topics["assignment"].splitlines() if len(line) > 30]
     texts, processor = lines[:64], transformers.AutoTokenizer.from_pretrained(name)
 data = datasets.Dataset.from_dict({"text": texts})
