@@ -200,6 +200,9 @@ class Communicator:
         """Return True if another thread is stuck while launching an NCCL operation.
 
         If that thread is in a different kind of NCCL call, this method waits until the call has returned.
+
+        A launch whose thread gets no CPU for `_TURN_S` looks stuck too, because torch launches and polls in
+        one call. The abort then overlaps with that launch, which breaks the emulator's rule "abort".
         """
         while not self._calling.acquire(timeout=_TURN_S):
             if self.launching_since is not None:
