@@ -3,6 +3,7 @@
 import itertools
 import os
 import sys
+from collections import Counter
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -17,6 +18,7 @@ from ftkit.core import experiment as rule
 from ftkit.core.experiment import Relation
 from ftkit.core.model import Finished
 from ftkit.runtime.experiment import own_experiment
+from ftkit.runtime.state import trainings
 from ftkit.runtime.state.declaration import declare
 from ftkit.runtime.state.trainings import Training
 from tests.histories.plan import PRUNED
@@ -32,6 +34,8 @@ def _identity(variables, arguments, host, config):
         mock.patch.dict(os.environ, dict(variables), clear=True),
         mock.patch.object(sys, "argv", [SCRIPT, *arguments]),
         mock.patch("socket.gethostname", return_value=host),
+        # The trainer is a new process, whatever managers earlier tests have ended in this one.
+        mock.patch.multiple(trainings, _counts=Counter(), _first_configs={}, _interrupted={}),
     ):
         settings = Settings.resolve(None, bind="127.0.0.1")
         declaration = config and declare(dict(config), EXCLUDED)
