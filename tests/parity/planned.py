@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.keys import JobKeys, read
 from ftkit.etcd.settings import EtcdSettings
 from tests.parity.catalog import Situation
 from tests.parity.harness import Job, Process, require_refusal
@@ -28,7 +28,7 @@ OTHER_STEPS = {
 def _settings(situation: Situation, etcd: str) -> dict:
     settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
     settings |= {"PLANNED_BATCH": 1, "EXPECTED_REPLICAS": situation.replicas, "DIGEST_EVERY": 2}
-    # The survivors pause until the victim asks for a quorum, so they could not serve a copy before that.
+    # The survivors pause until the victim is admitted, so they could not serve a copy before that.
     return settings | {"REHEARSE": 0, "COPY_AHEAD": 0}
 
 
@@ -71,17 +71,19 @@ def run_with_absence(situation: Situation, folder: Path, etcd: str) -> list[dict
 
 
 def _restart(job: Job, settings: dict, index: int, survivors: list[Process]) -> list[Process]:
-    """Start a replica again, and wait until it has asked for a quorum."""
-    key = JobKeys(settings["JOB"]).ticket_of(f"trainer-{index}")
+    """Start a replica again, and wait until a keeper has proposed a quorum with it.
+
+    The replica's request would not be enough. The keepers may hold it back for `PAUSE_S`, in which the
+    survivors can finish their few steps.
+    """
+    ranks = job.start_replica(settings, index, None)
     with Etcd(EtcdSettings(endpoints=(settings["ETCD"],))) as etcd:
-        _, before = etcd.list(key)
-        ranks = job.start_replica(settings, index, None)
 
-        def has_asked() -> bool:
-            ticket = etcd.get(key)
-            return ticket is not None and ticket.mod_revision > before
+        def is_admitted() -> bool:
+            quorum = read(etcd, "epoch", JobKeys(settings["JOB"]).quorum)
+            return any(member.replica_id == f"trainer-{index}" for member in quorum.members)
 
-        job.wait(has_asked, "the victim's return", [*survivors, *ranks])
+        job.wait(is_admitted, "the victim's return", [*survivors, *ranks])
     return ranks
 
 
