@@ -723,6 +723,7 @@ class Keeper:
     def _end(self, event: ev.Died | ev.Goodbye) -> None:
         """Record the group's exit in etcd, or just stop the keeper if the group never joined the job."""
         self._is_ending = True
+        self._liveness.lift_limits()
         if self._admitted is None and not self._request.takeover:
             self._loop.stop()
             return

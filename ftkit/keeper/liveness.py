@@ -102,6 +102,7 @@ class LivenessMonitor:
         """A callback that receives each running rank's progress and the seconds since the last check."""
         self._processes: dict[int, _Process] = {}
         self._checked_at = 0.0
+        self._has_limits = True
 
     def add(self, rank: int, pid: int) -> bool:
         """Start monitoring a rank. Return False if its process is not alive on this machine."""
@@ -132,6 +133,13 @@ class LivenessMonitor:
         """Record that the group is leaving its quorum, so that background threads may redo the step."""
         for process in self._processes.values():
             process.is_retrying = True
+
+    def lift_limits(self) -> None:
+        """Stop enforcing the time limits, because the group has already ended.
+
+        A launcher would take a later kill for the cause of that end, and would blame this host.
+        """
+        self._has_limits = False
 
     def kill(self) -> None:
         """Kill all monitored processes. Using pidfds makes this safe against pid reuse."""
@@ -193,7 +201,8 @@ class LivenessMonitor:
         if not stops:
             process.silent_s = 0.0 if has_written else process.silent_s + passed
         progress = None if stops else _current(latest, process.silent_s)
-        self._enforce_limit(process, progress, passed)
+        if self._has_limits:
+            self._enforce_limit(process, progress, passed)
         return progress
 
     def _enforce_limit(self, process: _Process, progress: RankProgress | None, passed: float) -> None:

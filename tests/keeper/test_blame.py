@@ -1,6 +1,7 @@
 """A keeper records the rank and the host that have failed, and names none that it cannot know."""
 
 import signal
+import time
 
 import pytest
 
@@ -14,6 +15,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.keeper.replica_group import ReplicaGroup
 from ftkit.telemetry.event_log import read
 from tests.conftest import wait_until
+from tests.keeper.conftest import alive
 
 
 def two_ranks(world, second_host, **settings):
@@ -64,6 +66,26 @@ def test_a_suspended_rank_is_blamed_for_the_hang_of_the_others(world):
     second.kill(signal.SIGSTOP)
     first.do("mark", StepPhase.COMPUTE, 0)
     assert logged(world, "exit").failure == Failure(Kind.HANG, "near", 1, 0)
+
+
+@pytest.mark.slow
+def test_a_keeper_kills_no_rank_of_a_group_that_has_died_of_another_cause(own_world, own_etcd):
+    """The launcher would take that SIGKILL for the cause, and count it against a healthy host.
+
+    A launcher that gives up a suspended rank, and the keeper of a rank that waits for it, reach
+    `progress_timeout` together. Here the frozen etcd keeps the keeper alive beyond that limit.
+    """
+    first, second = two_ranks(own_world, "far", progress_timeout=1)
+    keeper = first.keeper_pid()
+    own_etcd.freeze()
+    second.kill()
+    first.wait("Refused")
+    first.do("mark", StepPhase.COMPUTE, 0)
+    time.sleep(3)
+    assert first.process.poll() is None
+    assert alive(keeper)
+    own_etcd.thaw()
+    assert logged(own_world, "exit").failure.host == "far"
 
 
 def test_a_rank_that_only_reports_a_broken_connection_is_not_the_origin():
