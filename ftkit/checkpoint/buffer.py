@@ -18,6 +18,8 @@ import numpy as np
 PIECE_BYTES: Final = 4 << 20
 """How much memory `prepare` writes at a time. A checkpoint that begins meanwhile waits for one piece."""
 _MADV_WIPEONFORK: Final = 18
+_MADV_FREE: Final = getattr(mmap, "MADV_FREE", 8)
+"""A Python that was built against old headers, such as conda's, lacks the name for Linux's value."""
 
 _spare: deque[mmap.mmap] = deque(maxlen=1)
 """The buffer, while no checkpoint uses it."""
@@ -46,8 +48,8 @@ def take(nbytes: int) -> mmap.mmap:
 
 def give_back(memory: mmap.mmap) -> None:
     """Keep a buffer for the next checkpoint, and allow the kernel to discard its content."""
-    with suppress(AttributeError, OSError):  # Without MADV_FREE, the memory is not kept.
-        memory.madvise(mmap.MADV_FREE)
+    with suppress(OSError):  # Without MADV_FREE, the memory is not kept.
+        memory.madvise(_MADV_FREE)
         _spare.append(memory)
 
 
@@ -66,6 +68,6 @@ def prepare(nbytes: int) -> None:
                     return
                 pages[start : start + PIECE_BYTES].fill(0)  # numpy releases the GIL for this.
                 if start + PIECE_BYTES >= nbytes:
-                    memory.madvise(mmap.MADV_FREE)
+                    memory.madvise(_MADV_FREE)
 
     threading.Thread(target=touch, name="ftkit-checkpoint-buffer", daemon=True).start()
