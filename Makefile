@@ -170,7 +170,8 @@ oldest:
 	@grep -oE '"[a-z0-9-]+>=[0-9.]+' pyproject.toml | sed 's/"//; s/>=/==/' | grep -v setuptools >build/oldest.txt
 	@$(MAKE) .venv-oldest/.installed-demo VENV=.venv-oldest PINS=build/oldest.txt \
 		EXTRAS=dashboard,examples,lightning,local,test,transformers
-	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt datasets schedulefree torchdata webdataset
+	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt \
+		datasets hydra-core optuna peft schedulefree torchdata webdataset
 	@.venv-oldest/bin/python -m pytest -n 3 --dist worksteal -m quick --ignore tests/telemetry/test_otel.py $(ARGS)
 
 newest:

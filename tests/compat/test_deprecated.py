@@ -95,8 +95,8 @@ def groups():
         yield a, b
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="gloo in torch 2.7 has no alltoall")
-def test_a_process_group_offers_alltoall_and_the_torch_group(groups):
+@pytest.mark.skipif(torch.__version__ < "2.9", reason="gloo in torch 2.8 has no alltoall")
+def test_a_process_group_offers_alltoall(groups):
     received = [[torch.zeros(1), torch.zeros(1)] for _ in groups]
     with pytest.deprecated_call():
         works = [
@@ -105,6 +105,8 @@ def test_a_process_group_offers_alltoall_and_the_torch_group(groups):
     assert all(work.wait() for work in works)
     assert [torch.cat(row).tolist() for row in received] == [[0, 10], [1, 11]]
 
+
+def test_a_process_group_offers_the_torch_group(groups):
     with pytest.deprecated_call():
         raw = [group.raw for group in groups]
     values = [torch.ones(1), torch.ones(1)]

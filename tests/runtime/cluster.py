@@ -55,9 +55,10 @@ class Group:
         new = new[: new.rfind(b"\n") + 1]
         self._read += len(new)
         for line in new.decode().splitlines():
-            # `print` writes the newline separately, so the rows of two threads can share a line.
+            # `print` writes the newline separately, so the rows of two threads can share a line. Gloo of
+            # torch 2.8 adds its own text.
             start = 0
-            while start < len(line):
+            while (start := line.find("{", start)) >= 0:
                 row, start = json.JSONDecoder().raw_decode(line, start)
                 self._rows.append(row)
         return self._rows
