@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.min_reconnect_backoff_ms", int(CONNECT_S * 1000)),  # despite its name, the limit of the handshake
-    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.initial_reconnect_backoff_ms", 100),  # old gRPC releases log an error about a smaller value
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.keepalive_time_ms", 6000),  # etcd rejects pings that are less than 5 s apart
     ("grpc.keepalive_timeout_ms", 2000),
