@@ -44,7 +44,9 @@ class Trainer:
 
     def rows(self, key: str) -> list[dict[str, Any]]:
         whole = [line for line in self.log.read_text().splitlines(keepends=True) if line.endswith("\n")]
-        return [row for row in map(json.loads, whole) if key in row]
+        # Gloo of torch 2.8 writes its own text between the rows.
+        rows = [json.loads(line[line.index("{") :]) for line in whole if "{" in line]
+        return [row for row in rows if key in row]
 
     def end(self) -> None:
         if self.process.poll() is None:
