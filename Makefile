@@ -165,6 +165,7 @@ benchmarks: $(STAMP)
 	@$(BIN)/python scripts/benchmarks.py $(ARGS)
 
 # The extra `otel` is left out, because it needs a newer grpcio and protobuf. Its bounds are the pinned releases.
+# TRL would ask for a newer accelerate, but these tests only import it.
 oldest:
 	@mkdir -p build
 	@grep -oE '"[a-z0-9-]+>=[0-9.]+' pyproject.toml | sed 's/"//; s/>=/==/' | grep -v setuptools >build/oldest.txt
@@ -172,6 +173,7 @@ oldest:
 		EXTRAS=dashboard,examples,lightning,local,test,transformers
 	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt \
 		datasets hydra-core optuna peft schedulefree torchdata webdataset
+	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt --no-deps trl
 	@.venv-oldest/bin/python -m pytest -n 3 --dist worksteal -m quick --ignore tests/telemetry/test_otel.py $(ARGS)
 
 newest:
