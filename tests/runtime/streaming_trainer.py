@@ -21,6 +21,7 @@ import xxhash
 from torch import nn
 
 import ftkit
+from ftkit.runtime.features import restore_check
 from transport import HTTPTransport
 
 SHAPE = (512, 320)
@@ -119,6 +120,8 @@ def main():
     args = parser.parse_args()
     habits, stall = set(args.habits), args.until.with_name("stall")
     stall_streams(stall)
+    if "checks" in habits:  # A test cannot choose the step at which a replica joins.
+        restore_check._STEPS = range(2, 10**4)
     logging.basicConfig()
     logging.getLogger("ftkit.runtime.joining.stream").setLevel(logging.DEBUG)
     os.environ["NCCL_HOSTID"] = os.environ["FTKIT_REPLICA_ID"]  # NCCL refuses two ranks on one GPU of a host.

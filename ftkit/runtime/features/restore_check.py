@@ -38,7 +38,7 @@ class RestoreCheck(Feature):
     in_local_training = False  # It runs its own probe, on the training thread (L6).
 
     def __init__(self, state: StateRegistry, rank: Rank) -> None:
-        self._probe = StateProbe(state.save, self._unusual_state)
+        self._probe = StateProbe(state.save_for_check, self._unusual_state)
         self._state = state
         self._rank = rank
 

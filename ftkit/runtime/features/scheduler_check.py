@@ -90,7 +90,7 @@ class SchedulerCheck(Feature):
         due = self._due
         self._due = []
         try:
-            saved = [*_dicts_in(self._state.save())]
+            saved = [*_dicts_in(self._state.save_for_check())]
         except Exception:  # `RestoreCheck`, the heals and the checkpoints report a callback that fails.
             return
         for scheduler in due:

@@ -259,6 +259,13 @@ class StateRegistry:
             self._look_for_schedules(state)
         return pack_objects(state, self._optimizers) | structure
 
+    def save_for_check(self) -> dict[str, object]:
+        """Return `save()` without the moments that a joiner is still receiving, so that no step waits."""
+        if self.objects.moments is None:
+            return self.save()
+        with self.objects.without(self.objects.moments):
+            return self.save()
+
     def for_joiner(self, saved: object) -> object:
         """Return what a heal sends, given the result of `save`."""
         state = self.rewind.applied(saved)

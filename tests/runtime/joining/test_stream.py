@@ -86,6 +86,17 @@ def test_all_compute_their_gradients_before_the_moments_have_arrived(site, kind,
     ]
 
 
+def test_a_source_whose_restore_check_is_due_does_not_wait_for_the_moments(site):
+    """That check collects the state at step 32. The joiner would wait for the source, and might time out."""
+    (source,) = train(site, "checks")
+    (joiner,) = stalled_joiner(site, "checks")
+    site.wait(lambda: has_passed(source, 2) and has_passed(joiner, 2), "both passes", site.groups)
+    site.stall.unlink()
+    site.wait_together([source, joiner])
+    assert_like_plain_torch(end(site))
+    assert "could not collect" not in source.stderr()
+
+
 @extended
 @pytest.mark.parametrize("habits", ["edits", "saves", "epochs head"])
 def test_a_script_that_reaches_for_the_moments_waits_for_them(site, habits):
