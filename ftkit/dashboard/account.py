@@ -42,6 +42,8 @@ _TOGETHER_S = 3.0
 """Trouble with etcd that begins within this many seconds on several replicas is one fault."""
 _EXPLAINS_S = 60.0
 """How much later than the quorum without a replica its exit may come, and still explain its absence."""
+_LEAVES_S = 900.0
+"""For how long after the quorum without it a leaving replica may still be writing its checkpoint."""
 _COUNTS_FOR_S = {"failures": 900.0, "joins": 900.0, "quorum": 900.0, "repeated": 900.0, "pauses": 3.0}
 """For how long lost time counts towards the last fault, whose replica may take minutes to rejoin.
 
@@ -199,6 +201,8 @@ class _Story:
         """The members, except the joiners of a planned quorum that may be replaced before its first step."""
         self._open: dict[tuple[str, str], FaultEntry] = {}
         """The trouble that each replica is in."""
+        self._absences: dict[tuple[str, str], FaultEntry] = {}
+        """The rows of the replicas that a quorum has lacked without an explanation, until they return."""
         self._failures: dict[tuple[str, str], FaultEntry] = {}
         self._departures: dict[tuple[str, str], FaultEntry] = {}
         self._shared: dict[str, FaultEntry] = {}
@@ -208,6 +212,12 @@ class _Story:
     @cached_property
     def _last_quorum_at(self) -> dict[tuple[str, str], float]:
         return {member: event.time for event in self._events for member in event.members.items()}
+
+    @cached_property
+    def _exited(self) -> set[tuple[str, str]]:
+        """The replicas with a recorded exit. A `left` or `ended` without a text only announces one."""
+        ends = (e for e in self._events if e.kind in ENDS)
+        return {(e.replica, e.incarnation) for e in ends if e.text or e.kind not in ("left", "ended")}
 
     def read(self, event: Event) -> None:
         """Take the next event."""
@@ -293,12 +303,16 @@ class _Story:
                 or (kind == "hang" and event.step == self.faults[-1].step)
             )
         ):
-            symptom = self.faults.pop()  # The peers have noticed this fault first.
-            fault.cost_s += symptom.cost_s
-            self.costs.new = [f for f in self.costs.new if f is not symptom]
+            self._absorb(self.faults[-1], fault)
         self.faults.append(fault)
         self.costs.new.append(fault)
         return fault
+
+    def _absorb(self, symptom: FaultEntry, fault: FaultEntry) -> None:
+        """Give the cost of `symptom`, by which the peers have first noticed `fault`, to that fault."""
+        fault.cost_s += symptom.cost_s
+        del self.faults[next(at for at in reversed(range(len(self.faults))) if self.faults[at] is symptom)]
+        self.costs.new = [other for other in self.costs.new if other is not symptom]
 
     def _only_host(self, who: tuple[str, str]) -> str:
         return "" if who in self._on_several_hosts else self._hosts.get(who[0], "")
@@ -358,6 +372,8 @@ class _Story:
                     shared.others.append(event.replica)
                 return shared
         fault = self._add(event, event.kind)
+        if event.kind == "hang" and who in self._absences:  # Its keeper has needed that quorum to notice it.
+            self._absorb(self._absences.pop(who), fault)
         if event.kind in _NOT_THE_HOST:
             self._shared[event.kind] = fault
         self._is_etcd_down |= event.kind == "etcd"
@@ -376,9 +392,13 @@ class _Story:
         is_start = quorum.step is None
         noticed_at = self._alive_at if is_start else max(before.time, quorum.time - quorum.waited_s)
         if not quorum.planned:
-            for who in before.members.items():
-                if quorum.members.get(who[0]) != who[1]:
-                    self._miss(who, quorum, noticed_at)
+            missing = [who for who in before.members.items() if quorum.members.get(who[0]) != who[1]]
+            if len(missing) == 1 and not is_start and self._is_lost_leaver(missing[0], quorum):
+                del self.ends[missing[0]]
+            for who in missing:
+                self._miss(who, quorum, noticed_at)
+        for who in quorum.members.items():
+            self._absences.pop(who, None)
         if is_start:
             self._start(quorum, before)
         elif quorum.error and quorum.members == before.members and self._has_trained:
@@ -389,6 +409,18 @@ class _Story:
         self._settled = self._settled if quorum.planned else quorum.members
         self.quorum, self._alive_at = quorum, quorum.time
         self._has_trained = self._has_trained or quorum.planned
+
+    def _is_lost_leaver(self, who: tuple[str, str], quorum: Event) -> bool:
+        """Return whether the only member that `quorum` lacks has announced an exit that never came.
+
+        The peers record an orderly exit, even if the replica's own keeper is stopped before it has written.
+        """
+        if who not in self.ends or who in self._exited or self._last_quorum_at[who] > quorum.time:
+            return False
+        is_replaced = any(
+            name == who[0] and at >= quorum.time for (name, _), at in self._last_quorum_at.items()
+        )
+        return is_replaced or self._events[-1].time > quorum.time + _LEAVES_S
 
     def _miss(self, who: tuple[str, str], quorum: Event, noticed_at: float) -> None:
         """Record a member that `quorum` lacks, unless other events explain that."""
@@ -411,6 +443,8 @@ class _Story:
             time=noticed_at, kind=kind, replica=who[0], incarnation=who[1], host=host, step=step, text=text
         )
         fault = self._add(event, kind)
+        if quorum.step is not None:
+            self._absences[who] = fault
         if self._last_quorum_at[who] < quorum.time:  # It never returns, so a later verdict belongs here.
             self._open[who] = fault
 

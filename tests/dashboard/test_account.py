@@ -80,6 +80,20 @@ def test_a_trouble_explains_an_absence_only_while_it_lasts() -> None:
     assert faults(own(5, "frozen", "b1"), own(7, "back", "b1"), without) == [("b", "frozen"), ("b", "lost")]
 
 
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_hang_that_is_reported_after_the_quorum_without_its_replica_is_one_fault(returns: bool) -> None:
+    """If another fault ends the step, only that quorum tells the keeper that its peers have waited."""
+    without = quorum(71, 2, "a1", waited_s=60.0), progress(71.2, 2, 11, 11, failures=60)
+    end = quorum(90, 3, "a1 b1", planned=True) if returns else own(190, "exit", "b1", "hung: x")
+    (fault,) = told(*without, own(71.4, "hang", "b1", "hangs"), end).faults
+    assert (fault.replica, fault.kind, fault.cost_s, fault.exited) == ("b", "hang", 60, not returns)
+
+
+def test_a_hang_does_not_explain_an_exclusion_from_which_its_replica_has_returned() -> None:
+    earlier = quorum(15, 2, "a1"), quorum(20, 3, "a1 b1", planned=True)
+    assert faults(*earlier, own(90, "hang", "b1")) == [("b", "excluded"), ("b", "hang")]
+
+
 def test_a_failure_without_a_death_is_a_fault_unless_another_one_explains_it() -> None:
     again = quorum(30, 3, "a1 b1", error="timeout")
     (fault,) = told(again, quorum(31, 4, "a1 b1", error="timeout")).faults
@@ -114,6 +128,21 @@ def test_departures_and_joiners_that_must_wait_are_no_faults() -> None:
     assert (drained.faults, len(drained.departures), drained.hosts) == ([], 1, [])
     planned, again = quorum(11, 2, "a1 b1 c1", planned=True), quorum(20, 4, "a1 c1", planned=True)
     assert faults(planned, own(12, "exit", "b1"), quorum(13, 3, "a1"), again) == [("b", "crash")]
+
+
+@pytest.mark.parametrize("later", [quorum(20, 3, "a1 b2", planned=True), progress(1000, 2, 990, 990)])
+def test_a_member_whose_host_is_lost_before_it_has_left_is_lost(later: Event) -> None:
+    """Its notice was too short, and its peers' step has failed."""
+    notice, without = own(11, "left", "b1"), quorum(12, 2, "a1", error="connection closed")
+    assert faults(notice, without, later) == [("b", "lost")]
+    assert not faults(notice, without, own(19, "ended", "b1", "left"), later)
+    assert not faults(notice, quorum(12, 2, "a1", planned=True), later)
+
+
+def test_a_leaver_without_an_exit_is_not_lost_if_it_may_still_be_saving_or_had_no_witness() -> None:
+    notice = own(11, "left", "b1")
+    assert not faults(notice, quorum(12, 2, "a1", error="b is leaving"), progress(200, 2, 190, 190))
+    assert not faults(notice, own(11, "left", "a1"), quorum(50, 2, "a2 b2", None))
 
 
 def test_the_ranks_that_are_stopped_after_a_failure_are_no_departure() -> None:
