@@ -150,16 +150,26 @@ def compare(
         is_recent = 0 < at - entry["time"] < LATE_S[entry["kind"]]
         return entry["kind"] in LASTING and entry["kind"] in fault.must and is_recent and bool(troubled)
 
-    left, wrong = list(reported), []
+    owners: dict[int, Injected] = {}
+
+    def assign(fault: Injected, tried: set[int]) -> bool:
+        """Give the fault the nearest free entry, or else that of an earlier fault which has another one."""
+        distances = {at: distance(fault, entry, fault.must) for at, entry in enumerate(reported)}
+        for at in sorted(distances, key=lambda at: (at in owners, distances[at])):
+            if distances[at] < math.inf and at not in tried:
+                tried.add(at)
+                if at not in owners or assign(owners[at], tried):
+                    owners[at] = fault
+                    return True
+        return False
+
+    wrong = []
     for fault in (fault for fault in faults if fault.must):
-        entry = min(left, key=lambda entry: distance(fault, entry, fault.must), default=None)
-        if entry is not None and distance(fault, entry, fault.must) < math.inf:
-            left.remove(entry)
-        elif not any(covers(entry, fault) for entry in reported):
+        if not assign(fault, set()) and not any(covers(entry, fault) for entry in reported):
             wrong.append(f"missed {fault.line.kind} of {fault.line.replica or 'all'} ({fault.line.where})")
     # A fault explains one further entry of each kind for each replica. Only troubles hit all one by one.
     symptoms = set()
-    for entry in left:
+    for entry in (entry for at, entry in enumerate(reported) if at not in owners):
         may = (
             fault.may + tuple(k for k in fault.must if k in LASTING and not fault.line.replica)
             for fault in faults

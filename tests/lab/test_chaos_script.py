@@ -188,6 +188,9 @@ def test_the_audit_excuses_only_faults_that_really_overlap() -> None:
     assert verdicts(outages, ("etcd", 52), recoveries=[("a", 58)]) == ["missed"]
     loss = [fault("lose-all", 50, "total loss")]
     assert verdicts(loss, ("total loss", 45), ("total loss", 51)) == ["invented"]
+    twice = [fault("SIGKILL", 50, "lost"), fault("SIGKILL", 57, "lost")]
+    assert verdicts(twice, ("lost", 41), ("lost", 57.1)) == []
+    assert verdicts(twice, ("lost", 57.1)) == ["missed"]
     wipe = fault("etcd-wipe", 50, "wipe")
     one, all_ = fault("SIGKILL", 51, replica="a").line, fault("lose-all", 51).line
     assert [audit["_unless_overtaken"](wipe, [kill]).must for kill in (one, all_)] == [("wipe",), ()]
