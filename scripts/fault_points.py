@@ -28,6 +28,7 @@ from tests.generated.points.oracle import judge
 from tests.generated.points.pair import Pair, Run, preload
 from tests.generated.points.shape import FAULTS, Shape, draw
 from tests.generated.spec import FRONTS
+from tests.results import fingerprint
 
 _PROGRESS_S = 60
 
@@ -142,7 +143,7 @@ def main() -> int:
     chosen = [shape for shape in shapes if shape.front in arguments.front]
     preload({shape.front for shape in chosen})
     with tempfile.NamedTemporaryFile() as file:
-        journal = Journal(arguments.journal or Path(file.name))
+        journal = Journal(arguments.journal or Path(file.name), fingerprint(Path(__file__).parent.parent))
         for failure in journal.failures():
             print(failure, flush=True)
         began, num_earlier = time.monotonic(), journal.num_points

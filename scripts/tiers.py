@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -41,9 +42,8 @@ TIERS: dict[str, list[str]] = {
     "oldest": [_PYTEST, "PYTHON=python3.10"],
     "newest": [_PYTEST],
     "generated-pairs": [_JOURNALS],
-    # The journals of the next two searches never forget a failure, so they start again after a repair.
-    "generated-points": [],
-    "generated-ports": [],
+    "generated-points": [_JOURNALS],
+    "generated-ports": [_JOURNALS],
     "generated-seeds": [_JOURNALS],
 }
 """The targets in their order, each with the variables that make it continue after a repair."""
@@ -107,13 +107,21 @@ class Tier:
         command = ["make", self.name, "ARGS=", *variables]  # `make tiers` would pass its own ARGS on.
         print(f"{self.name} begins; its output goes to {self.log}", flush=True)
         with self.log.open("a") as log:
-            make = subprocess.Popen(command, cwd=self._root, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            make = subprocess.Popen(
+                command,
+                cwd=self._root,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         try:
             while not self._wait(make):
                 counts = "".join(f", {number:,} {outcome}" for outcome, number in self.counts().items())
                 print(f"{self.name}: {self.state.seconds / 60:.0f} minutes{counts}", flush=True)
         finally:
-            make.terminate()
+            if make.poll() is None:
+                os.killpg(make.pid, signal.SIGTERM)  # A recipe's shell would not pass the signal on.
             make.wait()
         if make.returncode < 0:
             raise KeyboardInterrupt
@@ -190,7 +198,9 @@ def main() -> int:
     chosen = parser.parse_args().tiers or [*TIERS]
     if unknown := set(chosen) - set(TIERS):
         parser.error(f"{', '.join(sorted(unknown))} is not among the tiers, which are {', '.join(TIERS)}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
     return run(ROOT, chosen)
 
 

@@ -26,6 +26,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 from tests.generated import render
 from tests.generated.checks import Result, check, figures, grade
 from tests.generated.mistakes import Port, ports
+from tests.results import fingerprint
 
 
 def main() -> int:
@@ -37,7 +38,11 @@ def main() -> int:
     parser.add_argument("--show", action="store_true", help="print each mistake instead of checking it")
     parser.add_argument("--workers", type=int, default=2, help="how many checks run at once")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="start no check after this time")
-    parser.add_argument("--output", type=Path, help="the folder for the results; those in it are reused")
+    parser.add_argument(
+        "--output",
+        type=Path,
+        help="the folder for the results; those in it are reused, except failures of other code",
+    )
     arguments = parser.parse_args()
     chosen = [port for port in ports() if arguments.k.search(port.name)]
     if not chosen:
@@ -51,15 +56,19 @@ def main() -> int:
         return 0
     output = (arguments.output or Path(tempfile.mkdtemp(prefix="ftkit-ports-"))).resolve()
     deadline = time.monotonic() + arguments.seconds
+    code = fingerprint(Path(__file__).parent.parent)
 
     def try_port(port: Port) -> tuple[Port, str] | None:
         path, begun = output / port.name / "result.json", time.monotonic()
         if path.exists():
-            return port, grade(port, Result(**json.loads(path.read_text())))
+            earlier = grade(port, Result(**json.loads(path.read_text())))
+            if not earlier.isupper() or path.with_name(f"code-{code}").exists():
+                return port, earlier
         if begun > deadline:
             return None
         shutil.rmtree(path.parent, ignore_errors=True)  # An interrupted check has left it.
         result = check(port, path.parent)
+        path.with_name(f"code-{code}").touch()
         path.write_text(json.dumps(asdict(result)))
         line = f"{port.name} ({time.monotonic() - begun:.0f} s): {grade(port, result)}"
         print("\n    ".join(filter(None, (line, result.finding, result.advice))), flush=True)

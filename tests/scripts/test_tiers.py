@@ -3,7 +3,9 @@
 The tests run the real make, git and pytest on a project whose Makefile has tiny tiers.
 """
 
+import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from scripts import tiers
+from tests.conftest import wait_until
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.slow
@@ -22,6 +25,8 @@ chaos emulated:
 \t@{sys.executable} -m pytest -p tests.results test_$@.py $(ARGS)
 soak-planned:
 \t@echo soak$(ARGS) >>build/ran; test ! -e build/broken
+soak-shrinking:
+\t@sleep 60 & echo $$! >build/pid; sleep 1; kill -TERM $$STOPPED; wait
 """
 CHAOS = """
 import os, pathlib, signal, pytest
@@ -109,6 +114,19 @@ def test_an_interrupted_tier_continues_without_retrying_its_failure(project):
         (project.root / "build" / name).unlink()
     assert project.run("chaos", "soak-planned") == (1, ["test_c", "test_d", "soak"])
     assert project.row("chaos") == ("failed", project.head, "2 1 1")
+
+
+def test_a_stopped_run_leaves_no_process_of_its_tier(project, monkeypatch):
+    """A soak that goes on would share the cores with the one that starts again."""
+    monkeypatch.setenv("STOPPED", str(os.getpid()))
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        assert project.run("soak-shrinking")[0] == 1
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert project.row("soak-shrinking")[0] == "interrupted"
+    command = Path("/proc", (project.root / "build/pid").read_text().strip(), "cmdline")
+    wait_until(lambda: not (command.exists() and command.read_text()))
 
 
 def test_a_failed_test_that_a_repair_has_renamed_counts_only_under_its_new_name(project):

@@ -17,6 +17,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     point: int
     verdict: str
     points: tuple[str, ...] = ()
+    code: str = ""
+    """The fingerprint of the code on which the job has failed."""
 
     def __str__(self) -> str:
         where = f" --fault {self.fault} --point {self.point}" if self.fault else ""
@@ -24,17 +26,18 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Journal:
-    """The entries of a file. A job counts once, and a later success does not replace its failure."""
+    """The entries of a file. A job counts once, and its failure counts until `code` changes."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, path: Path, code: str = "") -> None:
+        self._path, self._code = path, code
         self._offset = 0
         self.entries: dict[tuple[str, str, int], Entry] = {}
         self.num_points = 0
         self._append(b"")  # This ends a line that an interrupted run has cut off.
 
     def add(self, entry: Entry) -> None:
-        self._append(msgspec.json.encode(entry))
+        code = "" if entry.verdict == "equal" else self._code
+        self._append(msgspec.json.encode(msgspec.structs.replace(entry, code=code)))
 
     def _append(self, line: bytes) -> None:
         with self._path.open("ab", buffering=0) as file:
@@ -50,6 +53,8 @@ class Journal:
             self._offset += len(line) + 1
             with suppress(msgspec.DecodeError):
                 entry = msgspec.json.decode(line, type=Entry)
+                if entry.verdict != "equal" and entry.code != self._code:
+                    continue
                 key = entry.shape, entry.fault, entry.point
                 self.num_points += bool(entry.fault) and key not in self.entries
                 if key not in self.entries or entry.verdict != "equal":

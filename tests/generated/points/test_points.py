@@ -149,6 +149,17 @@ def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     assert Journal(path).failures() == [failure]
 
 
+def test_after_a_repair_only_the_failed_jobs_of_a_journal_run_again(tmp_path):
+    path = tmp_path / "journal"
+    Journal(path, "old").add(Entry("Shape()", "death", 0, "equal"))
+    Journal(path, "old").add(Entry("Shape()", "death", 1, "hang: the job does not end"))
+    assert len(Journal(path, "old").failures()) == 1
+    repaired = Journal(path, "new")
+    assert ([*repaired.entries], repaired.num_points) == ([("Shape()", "death", 0)], 1)
+    repaired.add(Entry("Shape()", "death", 1, "weights: they differ"))
+    assert len(Journal(path, "new").failures()) == 1
+
+
 def test_the_oracle_counts_a_sample_in_each_micro_batch():
     shape = Shape(body="accumulate", batches=1)
     assert Update.read(shape, [0.1, 0, 0.5, 0.5, 0.5, 0.5, 0.0]).samples == (0, 0, 1, 1)
