@@ -255,7 +255,6 @@ def test_incomplete_requests_are_limited_in_number_and_in_time(start, monkeypatc
         assert oldest.recv(1) == b""
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="gloo in torch 2.7 ignores this timeout")
 @pytest.mark.skipif(torch.__version__ < "2.9", reason="gloo in torch 2.8 ignores a barrier's timeout")
 def test_a_barrier_keeps_the_timeout_of_its_options(start) -> None:
     server, has_failed = start(), threading.Event()
