@@ -34,6 +34,8 @@ _EXCEPTIONS = {
     Kind.OUTSIDE: "caused by a peer, etcd or the storage",
 }
 """The remark on each further kind of failure that is listed as an `exception`."""
+_STUCK = ("frozen", "hang")
+"""The troubles that also explain why a replica never returns."""
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
 _NO_STATUS = re.compile(r"^((?:rank \d+: )?)ended$")
@@ -372,10 +374,11 @@ class _Story:
                     shared.others.append(event.replica)
                 return shared
         fault = self._add(event, event.kind)
-        if event.kind == "hang" and who in self._absences:  # Its keeper has needed that quorum to notice it.
-            self._absorb(self._absences.pop(who), fault)
+        absence = self._absences.get(who)
         if event.kind in _NOT_THE_HOST:
             self._shared[event.kind] = fault
+        elif absence is not None and (absence.kind == "excluded" or event.kind in _STUCK):
+            self._absorb(self._absences.pop(who), fault)  # The peers were faster than the replica's keeper.
         self._is_etcd_down |= event.kind == "etcd"
         return fault
 
@@ -429,11 +432,7 @@ class _Story:
             return
         trouble = self._open.get(who)
         is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time
-        is_stuck = (
-            trouble
-            and trouble.kind in ("frozen", "hang")
-            and (quorum.step is not None or self._most_members == 1)
-        )
+        is_stuck = trouble and trouble.kind in _STUCK and (quorum.step is not None or self._most_members == 1)
         if is_stuck or (is_alive and (trouble or who not in self._settled.items())):
             return
         kind, text = ("excluded", "its peers went on without it") if is_alive else ("lost", _VANISHED)

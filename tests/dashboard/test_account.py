@@ -89,6 +89,12 @@ def test_a_hang_that_is_reported_after_the_quorum_without_its_replica_is_one_fau
     assert (fault.replica, fault.kind, fault.cost_s, fault.exited) == ("b", "hang", 60, not returns)
 
 
+def test_a_keeper_that_is_replaced_too_late_explains_an_exclusion_but_no_loss() -> None:
+    late = quorum(15, 2, "a1"), own(17, "keeper", "b1")
+    assert faults(*late, quorum(20, 3, "a1 b1", planned=True)) == [("b", "keeper")]
+    assert faults(*late, quorum(20, 3, "a1 b2", planned=True)) == [("b", "lost"), ("b", "keeper")]
+
+
 def test_a_hang_does_not_explain_an_exclusion_from_which_its_replica_has_returned() -> None:
     earlier = quorum(15, 2, "a1"), quorum(20, 3, "a1 b1", planned=True)
     assert faults(*earlier, own(90, "hang", "b1")) == [("b", "excluded"), ("b", "hang")]
