@@ -90,12 +90,10 @@ def injected(history: History) -> list[Injected]:
             found.append(Injected(line, ("lost", "crash"), ("keeper",)))  # A new keeper may have started.
         elif line.kind == "SIGKILL":
             kind = "lost" if len(hit) == 2 else "crash" if True in hit else "keeper"
-            # The other members may be out at that moment. A new keeper may also come too late for a quorum.
+            # The other members may be out at that moment.
             resumes = (life.since - line.monotonic for life in history.lives if life.checkpoint)
             is_last = kind == "crash" and any(0 < after_s < LATE_S[kind] for after_s in resumes)
-            found.append(
-                Injected(line, (kind,), ("total loss",) * is_last + ("excluded",) * (kind == "keeper"))
-            )
+            found.append(Injected(line, (kind,), ("total loss",) * is_last))
         elif line.kind == "SIGTERM" and any((f.kind, f.pid) == ("hang", line.pid) for f in history.faults):
             found.append(Injected(line, (), ("left",)))  # The row of the hang mentions the request.
         elif line.kind == "SIGSTOP":
@@ -150,6 +148,11 @@ def compare(
         is_recent = 0 < at - entry["time"] < LATE_S[entry["kind"]]
         return entry["kind"] in LASTING and entry["kind"] in fault.must and is_recent and bool(troubled)
 
+    def is_named_in_loss(fault: Injected) -> bool:
+        """Return whether a total loss tells of this wipe. It may come before any keeper has reached etcd."""
+        losses = (entry for entry in reported if distance(fault, entry, ("total loss",)) < math.inf)
+        return "wipe" in fault.must and any("etcd had no record" in entry["cause"] for entry in losses)
+
     owners: dict[int, Injected] = {}
 
     def assign(fault: Injected, tried: set[int]) -> bool:
@@ -165,7 +168,7 @@ def compare(
 
     wrong = []
     for fault in (fault for fault in faults if fault.must):
-        if not assign(fault, set()) and not any(covers(entry, fault) for entry in reported):
+        if not (assign(fault, set()) or is_named_in_loss(fault) or any(covers(e, fault) for e in reported)):
             wrong.append(f"missed {fault.line.kind} of {fault.line.replica or 'all'} ({fault.line.where})")
     # A fault explains one further entry of each kind for each replica. Only troubles hit all one by one.
     symptoms = set()
