@@ -13,6 +13,7 @@ from typing import Any, ParamSpec, TypeVar
 
 import torch
 import torch.distributed as dist
+from torch._C._dynamo.eval_frame import get_eval_frame_callback
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
@@ -104,7 +105,9 @@ def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
     untraced: Callable[P, T] = uncompiled(lambda *args, **kwargs: fn(*args, **kwargs))
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        return (untraced if torch.compiler.is_dynamo_compiling() else fn)(*args, **kwargs)
+        # If the compiler has given up on this frame, it still compiles the frames that this one calls.
+        is_compiled = torch.compiler.is_dynamo_compiling() or get_eval_frame_callback()
+        return (untraced if is_compiled else fn)(*args, **kwargs)
 
     return call
 

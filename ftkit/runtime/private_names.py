@@ -42,6 +42,7 @@ NAMES = {
         ":Tensor": "_cdata _indices _values _version",
         ":UntypedStorage": "_cdata",
         "._C:": "_current_graph_task_id _storage_Use_Count _will_engine_execute_node",
+        "._C._dynamo.eval_frame:": "get_eval_frame_callback",
         "._C:_distributed_c10d": "AllgatherOptions HashStore Store TCPStore",
         ".amp:GradScaler": "_device _scale",
         ".autograd:": "_engine_run_backward _is_checkpoint_valid",

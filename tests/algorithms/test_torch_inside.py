@@ -16,6 +16,7 @@ from ftkit.algorithms.torch_inside import (
     accumulates_all_gradients,
     at_end_of_backward,
     member_tables,
+    outside_compiler,
     shard_groups,
     versions,
 )
@@ -126,3 +127,19 @@ def test_version_counters_and_member_tables_show_changes_to_a_module() -> None:
     model.extra = nn.ReLU()
     assert versions([model.weight]) == [before + 1]
     assert [name for table in tables for name in table] == ["weight", "bias", "extra"]
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("default")
+def test_a_function_stays_outside_the_compiler_if_the_compiler_skips_its_wrapper() -> None:
+    """The compiler skips code that it has once failed to trace, and all wrappers share their code."""
+    traced = []
+
+    def inner(x):
+        traced.append(torch.compiler.is_dynamo_compiling())
+        return x + 1
+
+    skipped = torch.compiler.disable(outside_compiler(inner), recursive=False)
+    torch.compiler.reset()
+    assert torch.compile(lambda x: skipped(x) * 2, backend="eager")(torch.ones(1)) == 4
+    assert traced == [False]
