@@ -6,7 +6,7 @@ ahead to find out whether the current batch is the last of the epoch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from itertools import chain, islice
 from types import GeneratorType
@@ -34,7 +34,7 @@ It yields one batch per rank for the first step, then one batch per rank for the
 """
 
 
-def iterate(loader: Any) -> Iterator[Any]:
+def iterate(loader: Iterable[Any]) -> Iterator[Any]:
     """Return an iterator over a loader, and make its workers exit if this process is killed."""
     if not isinstance(loader, DataLoader):
         return iter(loader)

@@ -393,7 +393,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         options = dist.AllreduceOptions()
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
-        options.reduceOp = op  # type: ignore[assignment]
+        options.reduceOp = op  # type: ignore[assignment, unused-ignore]
         return self.call_backend("allreduce", _many(tensors), options)
 
     def allgather(self, outputs: Sequence[Any], inputs: Tensors) -> Work:
@@ -422,7 +422,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     ) -> Work:
         """Reduce `inputs` (one tensor per rank) across all ranks; rank r gets result r in `output`."""
         options = dist.ReduceScatterOptions()
-        options.reduceOp = op  # type: ignore[assignment]
+        options.reduceOp = op  # type: ignore[assignment, unused-ignore]
         return self.call_backend("reduce_scatter", [output], [list(inputs)], options)
 
     def reduce_scatter_tensor(
@@ -430,7 +430,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     ) -> Work:
         """Reduce `input` across all ranks, split the result evenly, and give rank r chunk r in `output`."""
         options = dist.ReduceScatterOptions()
-        options.reduceOp = op  # type: ignore[assignment]
+        options.reduceOp = op  # type: ignore[assignment, unused-ignore]
         kind = "reduce_scatter_base", _magnitude(input)
         return self._launch(lambda backend: reduce_scatter_base(backend, output, input, options), kind)
 

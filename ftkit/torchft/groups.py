@@ -116,7 +116,7 @@ class ProcessGroup(dist.ProcessGroup):
     """A torch process group whose members can change."""
 
     def __init__(self, rank: int = 0, size: int = 1) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg]  # The stubs lack this form.
+        super().__init__(rank, size)  # type: ignore[call-arg, unused-ignore]  # Older stubs lack this form.
         self._name = ""
 
     def getBackendName(self) -> str:  # noqa: N802  # torch calls this name.

@@ -151,7 +151,8 @@ class DiLoCo(_JoinsInFirstStep):
     """DiLoCo with torchft's merge, which drops the updates that a replica makes during a round."""
 
     def __init__(self, manager: Manager, *first: Any, **given: Any) -> None:
-        super().__init__(_as_one_state(manager), *first, **{"keep_overlap": False} | given)
+        given.setdefault("keep_overlap", False)
+        super().__init__(_as_one_state(manager), *first, **given)
 
 
 class LocalSGD(_JoinsInFirstStep, local_sgd.LocalSGD):

@@ -19,7 +19,7 @@ from ftkit.groups.torch_inside import TCPStore
 
 
 @contextmanager
-def meet_at_store(given: Mapping[str, Any]) -> Iterator[dict[str, object]]:
+def meet_at_store(given: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the settings with which the ranks find each other. Create the manager inside the block."""
     if given.get("master_port") is None or agent_store():
         yield {}

@@ -37,7 +37,7 @@ class WithDcp(Trainer):
     def __init__(self, flags: Any) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The agent's handler cannot end a blocked collective.
         super().__init__(flags)
-        self._savers = dist.new_group()
+        self._savers: Any = dist.new_group()
         self._saving: Any = None
         self.steps = max((int(mark.stem) for mark in flags.journal.parent.glob("*.saved")), default=0)
         if self.steps:
