@@ -102,6 +102,7 @@ def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     )
     add("--shutdown-timeout", type=argument(seconds()), metavar="S", help="time between SIGTERM and SIGKILL")
     add("--monitor-interval", type=argument(seconds()), help=argparse.SUPPRESS)
+    add("--exit-barrier-timeout", type=argument(seconds()), help=argparse.SUPPRESS)
     add("--start-method", choices=["spawn", "fork", "forkserver"], help=argparse.SUPPRESS)
     for name in _REFUSED:
         add(
@@ -205,6 +206,8 @@ def translate(args: argparse.Namespace) -> Iterator[str]:
             raise ConfigError(f"--{name} does not apply to `ftkit run`; remove it, and {advice}")
     if args.monitor_interval is not None:
         yield "--monitor-interval has no effect, because ftkit checks the ranks every 0.05 s"
+    if args.exit_barrier_timeout is not None:
+        yield "--exit-barrier-timeout has no effect; --exit-timeout limits a finished node's wait for others"
     if args.start_method is not None:
         yield "--start-method has no effect, because each rank is a new process; see --standby"
     if args.log_dir and not (args.tee or args.redirects):
