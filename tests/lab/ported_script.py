@@ -77,7 +77,7 @@ def gated(x):
 
 
 if has("scripted"):
-    scripted = torch.jit.script(gated)
+    scripted = torch.jit._script.script(gated)  # torch 2.16 has removed the public name.
     model.module[1].register_forward_hook(lambda _module, _inputs, output: scripted(output))
 
 

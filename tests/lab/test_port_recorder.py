@@ -86,7 +86,7 @@ copied.copy_(0.75 * copied + 0.25 * weight)
 constant.copy_(weight)
 assert sorted(one.mean().item() for one in averages.tensors()) == [0.25, 0.5]
 
-@torch.jit.script
+@torch.jit._script.script  # torch 2.16 has removed the public name.
 def double(x):
     return torch.add(x, x)
 
