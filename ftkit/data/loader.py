@@ -324,7 +324,7 @@ class DataLoader:
                 partial(_compare_replicas, manager, cursor, loader, self._has_declared_ranks)
             )
         self._label = f"the loader {name!r} ({type(dataset).__name__})"
-        self._has_begun = False
+        self._has_begun = self._had_loop = False
         self._runtime.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
@@ -332,7 +332,9 @@ class DataLoader:
 
         Unlike torch's DataLoader, this does not go back to the first sample.
         """
-        if self._gives_up and self._cursor.finished and not passes_of(self._manager).has_loop:
+        is_empty_again = self._had_loop and self._cursor.finished  # A late joiner's first loop is empty too.
+        self._had_loop = True
+        if self._gives_up and is_empty_again and not passes_of(self._manager).has_loop:
             logger.warning(
                 "this DataLoader has no samples left, because one loop covers all its `epochs`; remove any "
                 "outer loop over epochs"

@@ -163,6 +163,21 @@ def test_a_second_loop_over_an_exhausted_loader_logs_why_it_is_empty(
     assert "one loop covers all its `epochs`" in caplog.text
 
 
+def test_a_replica_that_joins_after_the_last_batch_is_not_told_to_remove_an_outer_loop(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    world = World(2)
+    loader, late = (DataLoader(manager, Squares(4), 2, epochs=1) for manager in world.members)
+    next(iter(loader))
+    late._cursor.draw()  # This stands in for the position that a joiner receives.
+    for manager in world.members:
+        manager.commit()
+    assert not list(late)
+    assert not caplog.text
+    assert not list(late)
+    assert "one loop covers all its `epochs`" in caplog.text
+
+
 def test_a_batch_that_was_only_looked_at_is_drawn_again() -> None:
     (manager,) = World(1).members
     loader = DataLoader(manager, Squares(10), 2, shuffle=False)
