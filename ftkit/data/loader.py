@@ -458,8 +458,10 @@ class DataLoader:
 
     @property
     def _reached(self) -> int:
-        """The job's position in the data, without the samples that local training has only reserved."""
-        return self._cursor.place.position if isinstance(self._cursor, Cursor) else self._cursor.reached
+        """The job's position in the data, without the samples that are only reserved or must be repeated."""
+        if isinstance(self._cursor, Cursor):
+            return self.num_trained + self.num_skipped
+        return self._cursor.reached
 
     @property
     def epoch(self) -> int:

@@ -111,6 +111,14 @@ def test_a_plain_loop_keeps_the_call_of_an_epoch_whose_last_step_fails():
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_the_loaders_epoch_waits_for_the_batch_of_a_lost_replica():
+    """The peer finishes the second epoch's last step alone, so the victim's batch is still missing."""
+    shape = Shape(loader="ftkit", loop="loader", batches=6, victim=0, absence=13, schedule="epoch")
+    try_points("--shape", shape, "--point", 14, "--fault", "freeze")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("bug", "shape", "fault", "point", "kind"),
     [
