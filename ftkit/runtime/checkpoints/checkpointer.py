@@ -125,8 +125,13 @@ class Checkpointer(Feature):
         self._looks = self._saves = False
         """Whether the replicas must look for a checkpoint to resume from before they train.
 
-        Similarly, `_saves` says whether they must save their state first. `met` sets both flags after each
-        membership change.
+        Similarly, `_saves` says whether they are too few to train, and may have to save their state first.
+        `met` sets both flags after each membership change.
+        """
+        self._met_unsaved = False
+        """Whether this rank of any replica was unsaved at that change.
+
+        The ranks of a group may differ, because each hears by itself that a background save has ended.
         """
         self._gives_way = False
         """Whether this replica must end the new quorum, because it has missed its peers' resume."""
@@ -252,9 +257,8 @@ class Checkpointer(Feature):
             or has_no_state(plan.version, self._claim.token)
             or may_be_outdated(quorum, plan.version)
         )
-        self._saves = (
-            bool(unsaved) and len(quorum.members) < self._settings.min_replicas and quorum.finished_at is None
-        )
+        self._saves = len(quorum.members) < self._settings.min_replicas and quorum.finished_at is None
+        self._met_unsaved = bool(unsaved)
         self._keep_claim()
 
     @property
@@ -297,12 +301,18 @@ class Checkpointer(Feature):
             return True
         elif may_block and self._saves and phase is Phase.READY:
             self._saves = False
-            if self._rank.lacks_members:
+            if self._rank.lacks_members and self._any_rank(self._met_unsaved):
                 self._tried = self._rank.version
                 self.save(Reason.WAITING)
                 self._quorums.fail(Aborted("fewer than min_replicas replica groups are left"))
                 return True
         return False
+
+    def _any_rank(self, flag: bool) -> bool:
+        try:
+            return bool(self._quorums.connections.agree([flag])[0])
+        except GroupError as error:
+            self._quorums.departure.end_with_group(error)
 
     def _look(self) -> None:
         plan = self._rank.plan

@@ -302,3 +302,54 @@ def test_replicas_with_different_directories_do_not_start(run: Job) -> None:
     run.wait_exit(groups)
     assert (errors(groups), last_step(groups)) == (["ConfigError"] * 2, 0)
     assert not list(run.directory.glob("*/*"))
+
+
+HEARS_LATE = """
+import glob, json, logging, os, sys, threading, time, torch, ftkit
+from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.checkpoints.saver import Saver
+
+torch.distributed.init_process_group("gloo")
+logging.basicConfig(level=logging.INFO)
+
+may_hear = threading.Event()
+
+def conclude(*arguments, real=Saver._conclude):
+    may_hear.wait()
+    real(*arguments)
+
+def greeting(self, real=Checkpointer.greeting):
+    before = real(self)
+    if self._rank.version.step:
+        may_hear.set()
+        self._saver.wait(60)
+    return before if os.environ["RANK"] == sys.argv[3] else real(self)
+
+if os.environ["FTKIT_REPLICA_ID"] == "trainer-0":
+    Saver._conclude, Checkpointer.greeting = conclude, greeting
+net = torch.nn.Linear(2, 2)
+with ftkit.Manager(replicated_ranks=False) as manager:  # Ranks with copies would vote together.
+    model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters()))
+    for step in manager.steps(5):
+        optimizer.zero_grad()
+        if step == 3 and "dies" in sys.argv:
+            while not glob.glob(os.environ["FTKIT_CHECKPOINT_DIR"] + "/step-*/committed"):
+                time.sleep(0.01)
+            time.sleep(0.5)
+            os._exit(9)
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+print(json.dumps({"done": True}))
+"""
+
+
+@pytest.mark.parametrize("late", [0, 1])
+def test_the_ranks_of_a_waiting_group_agree_although_one_hears_late_of_a_save(run: Job, late: int) -> None:
+    """Both ranks ask for a quorum in order to save, but only one is still unsaved when they meet."""
+    cluster = run.cluster
+    cluster.train_with(HEARS_LATE)
+    cluster.env |= {"FTKIT_MIN_REPLICAS": "2", "FTKIT_CHECKPOINT_EVERY": "3"}
+    survivors, victims = cluster.start_ranks("trainer-0", late), cluster.start_ranks("trainer-1", -1, "dies")
+    run.wait_exit(victims)
+    cluster.wait(lambda: "with 1 members" in survivors[0].stderr(), "a quorum that only saves", survivors)
+    cluster.wait_end([*survivors, *cluster.start_ranks("trainer-1", -1)])
