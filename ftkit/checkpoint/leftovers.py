@@ -22,7 +22,10 @@ def locked(root: Path, mode: int = fcntl.LOCK_SH) -> Iterator[None]:
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, mode)
-        yield
+        try:
+            yield
+        finally:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked worker would otherwise keep the lock.
     finally:
         os.close(descriptor)
 

@@ -9,16 +9,17 @@ All ranks on the host use the folder, and any of them may delete an old snapshot
 
 from __future__ import annotations
 
+import fcntl
 import glob
 import re
 import shutil
 import threading
 import time
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from ftkit.checkpoint.leftovers import describe_leftovers
+from ftkit.checkpoint.leftovers import describe_leftovers, locked
 from ftkit.checkpoint.limits import limited, request
 from ftkit.checkpoint.manifest import checksum
 from ftkit.checkpoint.storage import mount_type
@@ -113,6 +114,17 @@ class HostParts:
         """Delete all other snapshots."""
         for folder in set(self.root.glob("*")) - {self.path(version, 0).parent for version in versions}:
             shutil.rmtree(folder, ignore_errors=True)
+
+    def clear_if_unused(self) -> None:
+        """Delete all snapshots, unless a running rank holds the folder's lock."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(locked(self.root, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            except BlockingIOError:
+                return
+            except OSError:  # NFS grants no exclusive lock on a directory.
+                pass
+            self.keep_only([])
 
     def require_room(self, nbytes: int, staged: int) -> None:
         """Raise `StorageError` unless the folder can grow to `nbytes`, beside `staged` new bytes of memory.

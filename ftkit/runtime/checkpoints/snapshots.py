@@ -263,17 +263,20 @@ class Snapshots(Feature):
             self._quorums.tell_keeper(self._report)
 
     def close(self) -> None:
-        """Stop serving. Free the host's memory if the state is in storage, or with peers that train on."""
+        """Stop serving. Free the host's memory if the state is in storage, or with peers that train on.
+
+        Only the host's last rank deletes the snapshots, because another rank may still be writing.
+        """
         self._given_up.set()
         if self._thread.is_alive() and self._cycle.stage is SnapshotStage.WRITING:
             self._thread.join(self._settings.timeout)
         if self._transport is not None:
             self._transport.close()
+        self._in_use.close()
         rank = self._quorums.rank
         if rank.version.step > 0 and (
             self._saver.saved >= rank.version or (rank.planned and not rank.all_leave)
         ):
             with suppress(OSError, StorageError):
                 self._parts.require_answer(GLANCE_S)
-                self._parts.keep_only([])
-        self._in_use.close()
+                self._parts.clear_if_unused()

@@ -9,6 +9,8 @@ from torch import nn
 
 import ftkit
 from ftkit.checkpoint import parts
+from ftkit.checkpoint.leftovers import locked
+from ftkit.core.model import Version
 from ftkit.runtime.checkpoints import snapshots
 from tests.algorithms.hsdp_world import World, manager
 
@@ -116,3 +118,14 @@ def test_no_rank_copies_its_state_if_one_lacks_the_room(group, expected, tmp_pat
 def test_the_first_writer_does_not_wait_for_a_rank_that_has_failed(group, expected, tmp_path):
     group.run(train, tmp_path, "aaa", CRASH_AT, "one error")
     assert {rank[:2] for rank in group.run(train, tmp_path, "aaa")} == {(5, expected)}
+
+
+def test_only_the_last_rank_of_a_host_deletes_the_snapshots(tmp_path):
+    """A rank that exits first must not delete the folder in which another one is still committing."""
+    host = parts.HostParts(str(tmp_path), "stored", "trainer-0")
+    host.make_folder(Version(1, 2))
+    with locked(host.root):
+        host.clear_if_unused()
+        assert [*host.root.iterdir()]
+    host.clear_if_unused()
+    assert not [*host.root.iterdir()]
