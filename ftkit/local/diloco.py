@@ -456,7 +456,8 @@ class DiLoCo:
                 optimizer.state.clear()
         self._needs_round = False
         self._rounds.taken()
-        self._peers.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
+        is_first = place.members[:1] == (self._manager.replica_id,)
+        self._peers.note_merge(place.number, saves=is_first, members=place.members)
 
     def _adopt(self) -> None:
         """Bring this replica in line with the others, for example after it has joined the job.

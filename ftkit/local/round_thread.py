@@ -166,6 +166,9 @@ class RoundThread:
         """Wait for the next piece of work and do it. Return False when training has ended."""
         self._peers.begin_turn()
         self._peers.rest(self._has_reason)
+        if self._peers.is_leaving() and self._stage is RoundStage.RESTING and self._round.has_finished_data:
+            # The script is about to end. If it may do so, it saves its result and records the job's end.
+            self._peers.wait(lambda: self._closed or self.handover.requested or self._peers.has_failed())
         idle = self._stage is RoundStage.RESTING and not self.handover.requested
         if self._must_hand_over():
             self._peers.end_quorum("a replica is sending its last updates before it leaves")

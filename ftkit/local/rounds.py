@@ -165,6 +165,11 @@ class FragmentRound:
         """
         return 0 if self.scheduled and self.merged < self.number else self.since
 
+    @property
+    def has_finished_data(self) -> bool:
+        """Whether the rounds so far hold all samples of ftkit's DataLoader."""
+        return self._allocator.allocated.finished
+
     def asks(self) -> bool:
         """Return True if this replica has no samples to train on yet, for example after joining.
 

@@ -562,6 +562,8 @@ class Engine:
         is_resumed = self.checkpoints is not None and self.checkpoints.resumed is not None
         if ended and is_resumed and self.loaders.data_has_ended():
             self.writer.choose()  # No step was left, so no vote has chosen who records the end.
+        if ended and self.driver.is_local and self.succession.includes_rank():
+            self.writer.take_over()
         finished = ended and self.writer.records_end()
         reached_end = self._forbids_new_start(ended=ended)
         where = " while rehearsing its first step" if self.step.rank.role is Role.REHEARSING else ""
@@ -592,7 +594,7 @@ class Engine:
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
             return ended and is_complete and self.settings.min_replicas > 1
         is_over = is_complete or (self.script.exit is Exit.STOPPED and not self.step.signalled)
-        return self.writer.committed and (ended or (is_over and has_crashed()))
+        return self.writer.has_trained and (ended or (is_over and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
         """Let the features act before an orderly exit, for example to write a checkpoint."""

@@ -45,16 +45,11 @@ class Succession:
     def includes_rank(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""
         quorum = self._step.quorums.quorum
-        is_current = (self._writer.committed or self._script.is_running) and self._step.rank.held >= FRESH
-        if (
-            quorum is None
-            or not is_current
-            or not self._step.rank.role.may_save
-            or self._driver.is_local
-            or self._driver.closed
-        ):
+        is_current = (self._writer.has_trained or self._script.is_running) and self._step.rank.held >= FRESH
+        if quorum is None or not is_current or not self._step.rank.role.may_save or self._driver.closed:
             return False
-        chosen = self._step.begun_by if self._step.started else self._standing.members()
+        in_step = self._step.begun_by if self._step.started else self._standing.members()
+        chosen = self._writer.round or in_step
         names: Sequence[str] = self._standing.members()  # The survivors may have regrouped within the step.
         # A writer that has left gracefully has saved before.
         if self._standing.errored() is not None and self._step.quorums.mailbox.graceful_end != quorum.id:
@@ -66,7 +61,10 @@ class Succession:
         """Return whether `includes_rank` holds on all ranks at this call. All ranks get the same result (H5).
 
         Only ranks that know of a death communicate. They give up if another rank has asked too early to know.
+        In local training, several ranks have no common step in which they could meet.
         """
+        if self._driver.is_local:
+            return False
         attempt = self._step.passes.step
         settings = self._step.quorums.settings
         self._num_questions = self._num_questions + 1 if attempt == self._asked_in else 1

@@ -6,7 +6,7 @@ Wrappers, loaders and adapters do not see `StepDriver`; they use `ftkit.runtime.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from ftkit.core.rank import GiveUpReason
@@ -285,13 +285,17 @@ class StepDriver:
             if not feature.in_local_training:
                 self._features.remove(feature)
 
-    def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
+    def note_merge(
+        self, step: int, *, saves: bool = False, healed: bool = False, members: Sequence[str] = ()
+    ) -> None:
         """Record that the model now includes a LocalSGD or DiLoCo synchronization, and run the hooks.
 
         `step` is the step number after that synchronization. `saves` means that this replica group should
         write a checkpoint. `healed` means that this replica downloaded the result from its peers.
+        `members` are the replicas that took part in the synchronization, if this one did.
         """
         self._merged = step
+        self._writer.round = members
         if saves:
             self._writer.take_over()
         else:

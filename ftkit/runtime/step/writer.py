@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -14,6 +16,13 @@ class Writer:
         self._standing = standing
         self.committed = self.saves = False
         """Whether the replicas accepted the last step, and whether this group should save it."""
+        self.round: Sequence[str] = ()
+        """In local training, the members of the last round, if this group was among them."""
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this group has taken part in the last step or round, and that was committed."""
+        return self.committed or bool(self.round)
 
     def follow_vote(self, *, committed: bool) -> None:
         """Let the first member of the present quorum save a committed step.
