@@ -68,7 +68,7 @@ def watch_backward(
     finishes without an error. Each is called once per pass. The result is False if no tensor in the output
     can receive a gradient. With `mutes`, the gradients of the output are replaced with zeros.
     """
-    if torch.compiler.is_dynamo_compiling():
+    if torch.compiler.is_dynamo_compiling() or get_eval_frame_callback():  # See `outside_compiler`.
         return _watch_uncompiled(output, begun, ended, mutes)
     find_tensors: Any = _find_tensors
     last = OUTSIDE
