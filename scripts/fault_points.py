@@ -78,6 +78,8 @@ class Search:
         cores = sorted(os.sched_getaffinity(0))
         if self._arguments.workers >= len(cores):  # Waking a thread on another core is costly.
             os.sched_setaffinity(0, [cores[number % len(cores)]])
+        if not number:
+            self._repeat_outdated()
         while not self._is_over():
             with self._num_taken.get_lock():
                 index = self._num_taken.value
@@ -86,6 +88,12 @@ class Search:
                 return
             with tempfile.TemporaryDirectory() as folder, closing(Pair(Path(folder))) as pair:
                 self._try_script(pair, self._shapes[index])
+
+    def _repeat_outdated(self) -> None:
+        """Run the jobs that have failed before a repair, whatever the limits of this search."""
+        for entry in [*self._journal.outdated.values()]:
+            with tempfile.TemporaryDirectory() as folder, closing(Pair(Path(folder))) as pair:
+                self._try_job(pair, read_shape(entry.shape), entry.fault, entry.point)
 
     def _try_script(self, pair: Pair, shape: Shape) -> None:
         """Run a script without a fault, and then with each one."""
@@ -153,7 +161,7 @@ def main() -> int:
         f"this run: {journal.num_points - num_earlier} fault points in {seconds:.0f} s and {cpu_s:.0f} CPU s"
     )
     print(f"total: {journal}")
-    return int(bool(journal.failures()) or not (journal.num_points and is_complete))
+    return int(bool(journal.failures() or journal.outdated) or not (journal.num_points and is_complete))
 
 
 if __name__ == "__main__":

@@ -26,13 +26,15 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Journal:
-    """The entries of a file. A job counts once, and its failure counts until `code` changes."""
+    """The entries of a file. A job counts once. A job that has failed on another `code` must run again."""
 
     def __init__(self, path: Path, code: str = "") -> None:
         self._path, self._code = path, code
         self._offset = 0
         self.entries: dict[tuple[str, str, int], Entry] = {}
         self.num_points = 0
+        self.outdated: dict[tuple[str, str, int], Entry] = {}
+        """The failures on other code whose jobs have not run since."""
         self._append(b"")  # This ends a line that an interrupted run has cut off.
 
     def add(self, entry: Entry) -> None:
@@ -53,9 +55,11 @@ class Journal:
             self._offset += len(line) + 1
             with suppress(msgspec.DecodeError):
                 entry = msgspec.json.decode(line, type=Entry)
-                if entry.verdict != "equal" and entry.code != self._code:
-                    continue
                 key = entry.shape, entry.fault, entry.point
+                if entry.verdict != "equal" and entry.code != self._code:
+                    self.outdated[key] = entry
+                    continue
+                self.outdated.pop(key, None)
                 self.num_points += bool(entry.fault) and key not in self.entries
                 if key not in self.entries or entry.verdict != "equal":
                     self.entries[key] = entry

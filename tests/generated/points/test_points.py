@@ -168,6 +168,17 @@ def test_after_a_repair_only_the_failed_jobs_of_a_journal_run_again(tmp_path):
     assert len(Journal(path, "new").failures()) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_search_that_has_reached_its_total_still_repeats_an_earlier_failure(tmp_path):
+    path = tmp_path / "journal"
+    Journal(path, "old").add(Entry("Shape()", "death", 0, "equal"))
+    Journal(path, "old").add(Entry("Shape()", "death", 1, "hang: the job does not end"))
+    assert Journal(path, "new").outdated
+    try_points("--shape", Shape(), "--total", 1, "--journal", path)
+    assert Journal(path, "new").entries["Shape()", "death", 1].verdict == "equal"
+
+
 def test_the_oracle_counts_a_sample_in_each_micro_batch():
     shape = Shape(body="accumulate", batches=1)
     assert Update.read(shape, [0.1, 0, 0.5, 0.5, 0.5, 0.5, 0.0]).samples == (0, 0, 1, 1)
