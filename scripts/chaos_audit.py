@@ -149,7 +149,11 @@ def compare(
         return entry["kind"] in LASTING and entry["kind"] in fault.must and is_recent and bool(troubled)
 
     def is_named_in_loss(fault: Injected) -> bool:
-        """Return whether a total loss tells of this wipe. It may come before any keeper has reached etcd."""
+        """Return whether a total loss tells of this wipe, and came before any keeper had reached etcd."""
+        at = fault.line.monotonic
+        ends = [one.line.monotonic for one in faults if one.line.kind in TOTAL and one.line.monotonic > at]
+        if not ends or any(at < back - offset_s < min(ends) for _, back in recoveries):
+            return False
         losses = (entry for entry in reported if distance(fault, entry, ("total loss",)) < math.inf)
         return "wipe" in fault.must and any("etcd had no record" in entry["cause"] for entry in losses)
 
