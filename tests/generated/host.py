@@ -399,6 +399,9 @@ class LocalReplica(Replica):
         # Without a fixed delay, a replica would use up the whole job while its peers connect or hang.
         time.sleep(min(0.03 * max(local._round.since - 2 * local._interval, 0), 1))
         members, is_whole = local.last_round.members, len(local._peers.members()) == self.spec.replicas
+        if is_whole and number and self._faults[number - 1].kind == "sigterm":
+            # The victim trains until the next quorum is ready, and this tiny job must outlast that.
+            time.sleep(0.05 * (not Path(f"back-{number - 1}").exists()))
         is_unsaved = any(fault.hits_all for fault in self._faults[number : number + 1]) and not any(
             Path().glob("checkpoints/step-*/manifest.json")
         )
