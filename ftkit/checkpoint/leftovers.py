@@ -22,10 +22,12 @@ def locked(root: Path, mode: int = fcntl.LOCK_SH) -> Iterator[None]:
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, mode)
+        owner = os.getpid()
         try:
             yield
         finally:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked worker would otherwise keep the lock.
+            if os.getpid() == owner:  # A forked worker shares the lock, and must neither keep nor end it.
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
     finally:
         os.close(descriptor)
 
