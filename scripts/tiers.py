@@ -19,6 +19,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from tests import results
 
 ROOT = Path(__file__).resolve().parent.parent
 _PROGRESS_S = 60
+_TEARDOWN_S = 30
 
 _PYTEST = "ARGS=--results={folder}/tests.jsonl --resume --commit={commit}"
 _JOURNALS = "JOURNALS={folder}"
@@ -120,9 +122,7 @@ class Tier:
                 counts = "".join(f", {number:,} {outcome}" for outcome, number in self.counts().items())
                 print(f"{self.name}: {self.state.seconds / 60:.0f} minutes{counts}", flush=True)
         finally:
-            if make.poll() is None:
-                os.killpg(make.pid, signal.SIGTERM)  # A recipe's shell would not pass the signal on.
-            make.wait()
+            _stop(make)
         if make.returncode < 0:
             raise KeyboardInterrupt
         self.state.exit_code = make.returncode
@@ -145,6 +145,19 @@ class Tier:
         temporary = self._state_file.with_suffix(".new")
         temporary.write_text(json.dumps(asdict(self.state)))
         temporary.replace(self._state_file)
+
+
+def _stop(make: subprocess.Popen[bytes]) -> None:
+    """Stop a tier that still runs. A recipe's shell would not pass a signal on, so its group gets it."""
+    if make.poll() is not None:
+        return
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:  # Only after SIGINT does pytest tear down.
+        os.killpg(make.pid, signal.SIGINT)
+        with suppress(subprocess.TimeoutExpired):
+            make.wait(_TEARDOWN_S)
+    with suppress(ProcessLookupError):
+        os.killpg(make.pid, signal.SIGTERM)
+    make.wait()
 
 
 def report(tiers: list[Tier], commit: str) -> str:
