@@ -553,14 +553,17 @@ class Connections:
         before.abort("the other replicas are in the next quorum")
         return True
 
-    def abort(self, why: str) -> None:
-        """Abort all running collectives and rendezvous.
+    def abort(self, why: str, *, is_due: Callable[[], bool] = lambda: True) -> None:
+        """Abort all running collectives and rendezvous, unless `is_due` returns False.
 
         When this method returns, no collective writes to a tensor any more. Any thread may call it.
         """
         with self._lock:
+            if not is_due():
+                return
             self._aborted = self._aborted or why
-        self.votes.abort(why)
+            votes = self.votes
+        votes.abort(why)
         self._discard_all(why)  # this comes first, so that `form` cannot adopt a group after the abort
         forming = self._forming
         until = time.monotonic() + _FORMS_S

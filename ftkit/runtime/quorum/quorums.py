@@ -204,7 +204,8 @@ class Quorums:
         if self.connections.group_votes is not None or not self.connections.data.takes_host_tensors:
             self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
         self.healer.abort(quorum.id)
-        self.connections.abort(why)
+        # A rank that has left the quorum meanwhile has aborted it in `agree`, and may be entering the next.
+        self.connections.abort(why, is_due=lambda: self.rank.quorum is quorum)
         self.record("aborted")
 
     def leave(self, why: str, *, asked: bool = True) -> None:
