@@ -117,7 +117,9 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
     deadline = time.monotonic() + arguments.seconds
     counts: Counter[str] = Counter()
     tries = itertools.count()
-    verdicts = read_journal(arguments.journal)
+    verdicts, failures = read_journal(arguments.journal)
+    # A further row of `--pairs` is drawn anew in each run, so its failure would otherwise be forgotten.
+    specs = specs | {f"again-{n}": spec for n, spec in enumerate(failures) if spec not in specs.values()}
 
     def run(spec: Spec, name: str) -> tuple[Verdict, Path]:
         folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=output))
@@ -192,15 +194,16 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
     return int(counts["failed"] > 0 or bool(wants_all_pairs and array.missing(verdicts)))
 
 
-def read_journal(path: Path | None) -> dict[Spec, Verdict]:
-    """Return the verdicts of an interrupted run, apart from its failures."""
+def read_journal(path: Path | None) -> tuple[dict[Spec, Verdict], list[Spec]]:
+    """Return the verdicts of an interrupted run apart from its failures, and the specs that have failed."""
     lines = path.read_text().splitlines() if path and path.exists() else []
     verdicts = {}
     for found in map(json.loads, lines):
         with contextlib.suppress(argparse.ArgumentTypeError):  # The generator may have changed since.
             spec = read_spec(found.pop("spec"))
             verdicts[spec] = Verdict(**found)
-    return {spec: verdict for spec, verdict in verdicts.items() if verdict.outcome != "failed"}
+    failures = [spec for spec, verdict in verdicts.items() if verdict.outcome == "failed"]
+    return {spec: verdict for spec, verdict in verdicts.items() if spec not in failures}, failures
 
 
 def describe(spec: Spec, verdict: Verdict, folder: Path) -> str:

@@ -1,6 +1,10 @@
 """Generated scripts train the model of plain torch through their faults, and the port check is right."""
 
+import json
 import random
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -119,3 +123,15 @@ def test_a_script_that_keeps_torch_distributed_equals_torchrun_through_a_restart
     result = check(port, tmp_path, "--groups", "1", "--nproc-per-group", "2")
     assert grade(port, result) == "passed", result
     assert "identical batches" not in (tmp_path / "output.jsonl").read_text()
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_a_continued_search_repeats_a_failed_script_that_it_would_not_draw_again(tmp_path):
+    """The search would otherwise pass without a repair."""
+    journal, spec = tmp_path / "journal", repr(Spec(faults=(Fault("error", 2),)))
+    journal.write_text(json.dumps({"spec": spec, "outcome": "failed"}) + "\n")
+    script = Path(__file__).parents[2] / "scripts/generate.py"
+    subprocess.run([sys.executable, script, "--seeds", "0", "--journal", journal], check=True)
+    rows = [json.loads(line) for line in journal.read_text().splitlines()]
+    assert [(row["spec"], row["outcome"]) for row in rows] == [(spec, "failed"), (spec, "equal")]
