@@ -148,15 +148,6 @@ def compare(
         is_recent = 0 < at - entry["time"] < LATE_S[entry["kind"]]
         return entry["kind"] in LASTING and entry["kind"] in fault.must and is_recent and bool(troubled)
 
-    def is_named_in_loss(fault: Injected) -> bool:
-        """Return whether a total loss tells of this wipe, and came before any keeper had reached etcd."""
-        at = fault.line.monotonic
-        ends = [one.line.monotonic for one in faults if one.line.kind in TOTAL and one.line.monotonic > at]
-        if not ends or any(at < back - offset_s < min(ends) for _, back in recoveries):
-            return False
-        losses = (entry for entry in reported if distance(fault, entry, ("total loss",)) < math.inf)
-        return "wipe" in fault.must and any("etcd had no record" in entry["cause"] for entry in losses)
-
     owners: dict[int, Injected] = {}
 
     def assign(fault: Injected, tried: set[int]) -> bool:
@@ -172,7 +163,7 @@ def compare(
 
     wrong = []
     for fault in (fault for fault in faults if fault.must):
-        if not (assign(fault, set()) or is_named_in_loss(fault) or any(covers(e, fault) for e in reported)):
+        if not (assign(fault, set()) or any(covers(e, fault) for e in reported)):
             wrong.append(f"missed {fault.line.kind} of {fault.line.replica or 'all'} ({fault.line.where})")
     # A fault explains one further entry of each kind for each replica. Only troubles hit all one by one.
     symptoms = set()

@@ -192,14 +192,7 @@ def test_the_audit_excuses_only_faults_that_really_overlap() -> None:
     assert verdicts(twice, ("lost", 41), ("lost", 57.1)) == []
     assert verdicts(twice, ("lost", 57.1)) == ["missed"]
     wipe = fault("etcd-wipe", 50, "wipe")
-    for cause, recoveries, wrong in (
-        ("etcd had no record of the job", [], []),
-        ("etcd had no record of the job", [("a", 55)], ["missed"]),
-        ("no replica was left", [], ["missed"]),
-    ):
-        entry = {"time": 50, "replica": "", "others": [], "kind": "total loss", "cause": cause}
-        found = audit["compare"]([wipe, fault("lose-all", 59, "total loss")], [entry], 0.0, recoveries)
-        assert [text.split()[0] for text in found] == wrong
+    assert verdicts([wipe, *loss], ("total loss", 50)) == ["missed"]
     one, all_ = fault("SIGKILL", 51, replica="a").line, fault("lose-all", 51).line
     assert [audit["_unless_overtaken"](wipe, [kill]).must for kill in (one, all_)] == [("wipe",), ()]
 

@@ -5,6 +5,7 @@ The trainers' journals show which groups are healthy, and therefore which group 
 
 from __future__ import annotations
 
+import math
 import time
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,8 @@ ETCD = "etcd"
 The simulated host that runs etcd and its proxies has this name too.
 """
 GAUGE_EVERY_S = 5.0
+AFTER_WIPE_S = 3.0
+"""How long the keepers get to find an empty etcd and to log that, before a total loss may kill them all."""
 NO_EFFECT = "no-effect"
 """The kind of the journal's line that withdraws the previous fault of the same replica."""
 
@@ -66,6 +69,8 @@ class ChaosJob(LocalJob):
         """
         self._next_reading = 0.0
         self._drains_all_hangs = False
+        self._emptied_at = -math.inf
+        """When etcd has last returned from a wipe."""
 
     def start(self) -> None:
         """Start etcd and all replica groups.
@@ -133,10 +138,11 @@ class ChaosJob(LocalJob):
         """Return whether the fault may be injected now.
 
         A fault has to wait if it would disable the last replica group that has the latest training state. A
-        total loss waits for the first checkpoint.
+        total loss waits for the first checkpoint, and until the keepers can have noticed a wipe of etcd.
         """
         newest = self.history.newest()
-        if fault.kind in TOTAL and not self.history.events("checkpoint"):
+        hides_wipe = time.monotonic() < self._emptied_at + AFTER_WIPE_S
+        if fault.kind in TOTAL and (hides_wipe or not self.history.events("checkpoint")):
             return False
         return newest is not None and may_strike(
             fault,
@@ -184,9 +190,16 @@ class ChaosJob(LocalJob):
             undo = self._machines.cut(away, near)
         elif TABLE[kind].whom == "network":
             undo = self._disturb(name, fault)
+        elif kind == "etcd-wipe":
+            undo = partial(self._end_wipe, self.etcd.strike(kind, fault.chance, name))
         else:
             undo = self.etcd.strike(kind, fault.chance, name)
         return undo
+
+    def _end_wipe(self, restart: Undo | None) -> None:
+        assert restart is not None, "a wipe has stopped etcd"
+        restart()
+        self._emptied_at = time.monotonic()
 
     def _disturb(self, name: str, fault: Fault) -> Undo | None:
         """Inject a fault between a group and etcd, and wait until it has hit some of the group's traffic."""
