@@ -301,18 +301,12 @@ class Checkpointer(Feature):
             return True
         elif may_block and self._saves and phase is Phase.READY:
             self._saves = False
-            if self._rank.lacks_members and self._any_rank(self._met_unsaved):
+            if self._rank.lacks_members and self._quorums.departure.agree_or_end([self._met_unsaved])[0]:
                 self._tried = self._rank.version
                 self.save(Reason.WAITING)
                 self._quorums.fail(Aborted("fewer than min_replicas replica groups are left"))
                 return True
         return False
-
-    def _any_rank(self, flag: bool) -> bool:
-        try:
-            return bool(self._quorums.connections.agree([flag])[0])
-        except GroupError as error:
-            self._quorums.departure.end_with_group(error)
 
     def _look(self) -> None:
         plan = self._rank.plan

@@ -111,6 +111,13 @@ class Departure:
         mailbox.check()
         raise StepFailed(f"a rank of this group has stopped: {error}") from error
 
+    def agree_or_end(self, numbers: list[int]) -> list[int]:
+        """Return the elementwise maximum over the group's ranks, or stop this rank if another has exited."""
+        try:
+            return self._connections.agree(numbers)
+        except GroupError as error:
+            self.end_with_group(error)
+
     def stop_if_given_up(
         self, cause: Exception | None, differing: Callable[[], str], *, in_step: bool
     ) -> None:
@@ -120,10 +127,7 @@ class Departure:
         """
         rank = self._rank
         own = self._settings.replica_id
-        try:
-            fault = GiveUpReason(*self._connections.agree([rank.fault]))
-        except GroupError as error:
-            self.end_with_group(error)
+        fault = GiveUpReason(*self.agree_or_end([rank.fault]))
         if fault is GiveUpReason.NONE:
             return
         rank.give_up(fault, f"another rank of the group has given up: {rank.failed}")

@@ -348,10 +348,7 @@ class Quorums:
         rank = self.rank
         # The status uses the time only to decide whether a leaving replica has waited long enough.
         leaving_clock = now - PREPARE_S if self.departure.peers_prepare else now
-        try:
-            numbers = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
-        except GroupError as error:
-            self.departure.end_with_group(error)
+        numbers = self.departure.agree_or_end(rank.group_status(leaving_clock, can_salvage=can_salvage))
         with self.rank.lock:
             before = rank.quorum
             rank.apply_group_status(numbers, now)
