@@ -29,16 +29,21 @@ soak-shrinking:
 \t@sleep 60 & echo $$! >build/pid; sleep 1; kill -TERM $$STOPPED; wait
 """
 CHAOS = """
-import os, pathlib, signal, pytest
+import os, pathlib, signal, time, pytest
 
 @pytest.fixture(autouse=True)
 def note(request):
     with open("build/ran", "a") as file:
         print(request.node.name, file=file)
+    yield
+    pathlib.Path("build/torn-down").write_text(request.node.name)
 
 def test_a(): pass
 def test_b(): assert not os.path.exists("build/broken")
 def test_c():
+    if stopped := os.getenv("STOPPED"):
+        os.kill(int(stopped), signal.SIGTERM)
+        time.sleep(60)
     if os.path.exists("build/stop"):
         os.kill(os.getppid(), signal.SIGKILL)
         os._exit(1)
@@ -116,14 +121,27 @@ def test_an_interrupted_tier_continues_without_retrying_its_failure(project):
     assert project.row("chaos") == ("failed", project.head, "2 1 1")
 
 
-def test_a_stopped_run_leaves_no_process_of_its_tier(project, monkeypatch):
-    """A soak that goes on would share the cores with the one that starts again."""
+@pytest.fixture
+def stopped_by_its_tier(monkeypatch):
+    """Let the tier send SIGTERM to the run, with the handlers that a run from a terminal has."""
     monkeypatch.setenv("STOPPED", str(os.getpid()))
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        assert project.run("soak-shrinking")[0] == 1
-    finally:
-        signal.signal(signal.SIGTERM, before)
+    before = {one: signal.signal(one, signal.default_int_handler) for one in (signal.SIGTERM, signal.SIGINT)}
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.usefixtures("stopped_by_its_tier")
+def test_a_stopped_run_lets_pytest_tear_down(project):
+    """The fixtures of the deployments must remove their namespaces and servers."""
+    assert project.run("chaos") == (1, ["test_a", "test_b", "test_c"])
+    assert (project.root / "build/torn-down").read_text() == "test_c"
+
+
+@pytest.mark.usefixtures("stopped_by_its_tier")
+def test_a_stopped_run_leaves_no_process_of_its_tier(project):
+    """A soak that goes on would share the cores with the one that starts again."""
+    assert project.run("soak-shrinking")[0] == 1
     assert project.row("soak-shrinking")[0] == "interrupted"
     command = Path("/proc", (project.root / "build/pid").read_text().strip(), "cmdline")
     wait_until(lambda: not (command.exists() and command.read_text()))
