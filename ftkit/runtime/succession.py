@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftkit.core.model import FRESH
+from ftkit.core.model import FRESH, Quorum, Version
 from ftkit.core.script import Script
 from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
@@ -39,10 +39,48 @@ class Succession:
         self._membership = membership
         self._store = store
         self._asked_in = self._missed_in = -1
-        """The attempts at a step in which the script has last asked, and in which the ranks did not meet."""
+        """The steps or rounds in which the script has last asked, and in which the ranks did not meet."""
         self._num_questions = 0
+        self._refused_at: Version | None = None
+        """The state that this rank held when the script was last told that it does not succeed the writer."""
 
     def includes_rank(self) -> bool:
+        """Tell the script whether this rank succeeds the writer."""
+        return self._answer(self._is_next())
+
+    def includes_group(self) -> bool:
+        """Tell the script whether this group succeeds the writer. All ranks get the same result (H5).
+
+        Only ranks that know of a death communicate. They give up if another rank has asked too early to know.
+        """
+        attempt = self._driver.current_step() if self._driver.is_local else self._step.passes.step
+        settings = self._step.quorums.settings
+        self._num_questions = self._num_questions + 1 if attempt == self._asked_in else 1
+        self._asked_in = attempt
+        if attempt == self._missed_in or not self._is_next() or self._standing.is_left_out():
+            return self._answer(False)
+        name = f"writer/{attempt}/{self._num_questions}"
+        if all_ranks_meet(self._store(), name, settings, wait_s=settings.timeout / 4):
+            self._writer.take_over()
+            return self._answer(True)
+        self._missed_in = attempt
+        return self._answer(False)
+
+    def records_end(self) -> bool:
+        """Return whether this rank records the end of the training, now that its script has ended.
+
+        If the script has left the saving to a writer that has died since, the result may be missing.
+        """
+        has_left_saving = self._refused_at == self._step.rank.held and not self._writer.saves
+        if self._driver.is_local and not has_left_saving and self._is_next():
+            self._writer.take_over()
+        return self._writer.records_end() and not (has_left_saving and self._has_lost_first_member())
+
+    def _answer(self, succeeds: bool) -> bool:
+        self._refused_at = None if succeeds else self._step.rank.held
+        return succeeds
+
+    def _is_next(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""
         quorum = self._step.quorums.quorum
         is_current = (self._writer.has_trained or self._script.is_running) and self._step.rank.held >= FRESH
@@ -50,30 +88,16 @@ class Succession:
             return False
         in_step = self._step.begun_by if self._step.started else self._standing.members()
         chosen = self._writer.round or in_step
-        names: Sequence[str] = self._standing.members()  # The survivors may have regrouped within the step.
-        # A writer that has left gracefully has saved before.
-        if self._standing.errored() is not None and self._step.quorums.mailbox.graceful_end != quorum.id:
-            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
+        names = self._survivors(quorum)
         successor = next((name for name in chosen if name in names), "")
         return successor == self._step.quorums.settings.replica_id != chosen[0]
 
-    def includes_group(self) -> bool:
-        """Return whether `includes_rank` holds on all ranks at this call. All ranks get the same result (H5).
+    def _has_lost_first_member(self) -> bool:
+        quorum = self._step.quorums.quorum
+        return quorum is not None and self._standing.members()[0] not in self._survivors(quorum)
 
-        Only ranks that know of a death communicate. They give up if another rank has asked too early to know.
-        In local training, several ranks have no common step in which they could meet.
-        """
-        if self._driver.is_local:
-            return False
-        attempt = self._step.passes.step
-        settings = self._step.quorums.settings
-        self._num_questions = self._num_questions + 1 if attempt == self._asked_in else 1
-        self._asked_in = attempt
-        if attempt == self._missed_in or not self.includes_rank() or self._standing.is_left_out():
-            return False
-        name = f"writer/{attempt}/{self._num_questions}"
-        if all_ranks_meet(self._store(), name, settings, wait_s=settings.timeout / 4):
-            self._writer.take_over()
-            return True
-        self._missed_in = attempt
-        return False
+    def _survivors(self, quorum: Quorum) -> Sequence[str]:
+        """Return the members that have not died. A writer that has left gracefully has saved before."""
+        if self._standing.errored() is None or self._step.quorums.mailbox.graceful_end == quorum.id:
+            return self._standing.members()  # The survivors may have regrouped within the step.
+        return [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]

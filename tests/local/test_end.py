@@ -1,5 +1,6 @@
 """The end of local training is saved and recorded, whatever happens to the writer in the last round."""
 
+import itertools
 import signal
 
 import pytest
@@ -14,10 +15,12 @@ net = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
 manager = ftkit.Manager()
 local = ftkit.DiLoCo(manager, net, optimizer, sync_every=4)
-loader = ftkit.DataLoader(manager, torch.ones(16, 4), 4, epochs=1)
+loader = torch.ones(4, 4, 4)
+if "COUNTS_STEPS" not in os.environ:
+    loader = ftkit.DataLoader(manager, torch.ones(16, 4), 4, epochs=1)
 
 def has_heard():  # Only within the context does the survivor enter a new quorum.
-    return manager.errored() if place == "after the context" else len(manager.members()) == 1
+    return len(manager.members()) == 1 if "loop" in place else manager.errored()
 
 def reach(here):
     if here == place:
@@ -39,7 +42,9 @@ with manager:
             reach("in the loop")
         reach("after the loop")
     reach("after the context")
-    print(json.dumps({"done": True, "saves": manager.is_checkpoint_writer()}), flush=True)
+    saves = manager.is_checkpoint_group()
+    reach("after the question")
+    print(json.dumps({"done": True, "saves": saves}), flush=True)
 """
 AFTERWARDS = ["after the loop", "after the context"]
 
@@ -72,6 +77,27 @@ def test_the_peer_saves_for_a_writer_that_is_killed_after_the_last_round(job, pl
     assert restart(job).process.returncode == 0
 
 
+@pytest.mark.parametrize("place", AFTERWARDS)
+def test_all_ranks_of_the_peer_save_for_a_writer_that_is_killed_after_the_last_round(job, place):
+    job.env |= {"FAULT": "both wait", "PLACE": place, "COUNTS_STEPS": "1"}
+    writers, peers = (job.start_ranks(f"trainer-{index}") for index in range(2))
+    job.wait(lambda: all(one.events("reached") for one in writers + peers), "the last round", writers + peers)
+    for writer in writers:
+        writer.signal(signal.SIGKILL)
+    assert [row["saves"] for row in job.wait_end(peers)] == [True, True]
+    again = job.start_ranks("trainer-0")
+    job.wait(lambda: not any(one.alive for one in again), "the restart to exit")
+    assert [(one.process.returncode, one.events("step")) for one in again] == [(0, [])] * 2
+
+
+def test_a_peer_that_has_left_the_saving_to_a_killed_writer_does_not_call_the_job_finished(job):
+    writer, peer = groups = start(job, "both wait", "after the question")
+    job.wait(lambda: all(one.events("reached") for one in groups), "the question", groups)
+    writer.signal(signal.SIGKILL)
+    assert not job.wait_end([peer])[0]["saves"]
+    assert "FailedAfterTraining" in restart(job).stderr()
+
+
 def test_a_writer_that_is_killed_after_its_peers_exit_reports_the_missing_result(job):
     writer, peer = start(job, "the writer waits", "after the context")
     assert not job.wait_end([peer])[0]["saves"]
@@ -80,10 +106,25 @@ def test_a_writer_that_is_killed_after_its_peers_exit_reports_the_missing_result
     assert "FailedAfterTraining" in restart(job).stderr()
 
 
-@pytest.mark.parametrize("place", ["in the loop", *AFTERWARDS])
-def test_a_writer_that_is_asked_to_leave_at_the_end_loses_no_result(job, place):
+@pytest.mark.parametrize(
+    ("place", "counts_steps"), [("in the loop", False), *itertools.product(AFTERWARDS, [False, True])]
+)
+def test_a_writer_that_is_asked_to_leave_at_the_end_loses_no_result(job, place, counts_steps):
+    job.env |= {"COUNTS_STEPS": "1"} if counts_steps else {}
     groups = start(job, "sigterm", place)
     job.wait(lambda: not any(one.alive for one in groups), "both to exit")
     assert [one.process.returncode for one in groups] == [0, 0]
-    assert any(row.get("saves") for one in groups for row in one.rows())
+    assert sum(row.get("saves", False) for one in groups for row in one.rows()) == 1
     assert restart(job).process.returncode == 0
+
+
+def test_a_writer_that_leaves_before_its_own_count_ends_does_not_let_an_unsaved_job_finish(job):
+    """The peer may end before it hears of the leave. If it does not save, the restart must train."""
+    job.env["COUNTS_STEPS"] = "1"
+    writer, peer = start(job, "sigterm", "in the loop")
+    job.wait(lambda: not (writer.alive or peer.alive), "both to exit")
+    has_saved = any(row.get("saves") for row in writer.rows() + peer.rows())
+    job.env["FAULT"] = "none"
+    again = job.start("trainer-0", join_timeout=1)
+    job.wait(lambda: not again.alive, "the restart to exit")
+    assert any(row.get("saves") for row in again.rows()) != has_saved, again.stderr()
