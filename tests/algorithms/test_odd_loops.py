@@ -63,9 +63,10 @@ def test_a_model_without_a_wrapper_averages_once_however_many_passes_are_nested(
 ) -> None:
     """The compiler removes a reentrant checkpoint, except on a replica that has stopped recompiling."""
     rows = torch.arange(16.0).double().view(2, 2, 4) / 16
+    models = Recomputing(()), Recomputing(recomputed)  # The replicas' threads would share one generator.
 
     def run(manager, group):
-        model = Recomputing(recomputed if group else ())
+        model = models[group]
         replicate(manager, model, bucket_bytes=bucket_bytes)
         optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.0))
         for _ in range(2):
