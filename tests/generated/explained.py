@@ -63,5 +63,7 @@ def _expected(spec: Spec) -> list[str]:
         "skipping the loop, because the job has already completed": restarts and has_checkpoints,
         # The keeper logs the error that `explains_exit` judges.
         "but the rest of the script has failed on": kills_first and spec.stops_early,
+        # With a checkpoint, the same restart runs the end of the script instead of raising that error.
+        "a run that broke out of the loop early": kills_first and spec.stops_early and has_saves,
     }
     return [words for words, holds in conditions.items() if holds]

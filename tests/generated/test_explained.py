@@ -42,6 +42,14 @@ FREEZE = (Fault("freeze", step=3),)
             Spec(faults=(Fault("kill", step=3, victim=0),), stops_early=True),
             {"stops_early": False},
         ),
+        *(
+            (
+                "skipping the loop, because the loaded state is from a run that broke out of the loop early",
+                Spec(faults=(Fault("kill", step=3, victim=0),), stops_early=True, checkpoint_every=3),
+                change,
+            )
+            for change in ({"stops_early": False}, {"checkpoint_every": 0}, {"faults": FREEZE})
+        ),
     ],
 )
 def test_the_same_warning_is_a_false_alarm_for_another_script(warning, spec, change):
