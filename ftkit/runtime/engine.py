@@ -562,7 +562,9 @@ class Engine:
         is_resumed = self.checkpoints is not None and self.checkpoints.resumed is not None
         if ended and is_resumed and self.loaders.data_has_ended():
             self.writer.choose()  # No step was left, so no vote has chosen who records the end.
-        finished = ended and self.succession.records_end()
+        if ended:
+            self.succession.take_over_end()
+        finished = ended and self.writer.records_end()
         reached_end = self._forbids_new_start(ended=ended)
         where = " while rehearsing its first step" if self.step.rank.role is Role.REHEARSING else ""
         self.rehearsal.end()

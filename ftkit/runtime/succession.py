@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftkit.core.model import FRESH, Quorum, Version
+from ftkit.core.model import FRESH, Version
 from ftkit.core.script import Script
 from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
@@ -66,15 +66,10 @@ class Succession:
         self._missed_in = attempt
         return self._answer(False)
 
-    def records_end(self) -> bool:
-        """Return whether this rank records the end of the training, now that its script has ended.
-
-        If the script has left the saving to a writer that has died since, the result may be missing.
-        """
-        has_left_saving = self._refused_at == self._step.rank.held and not self._writer.saves
-        if self._driver.is_local and not has_left_saving and self._is_next():
+    def take_over_end(self) -> None:
+        """In local training, record the end for a dead writer, unless the script has left the save to it."""
+        if self._driver.is_local and self._refused_at != self._step.rank.held and self._is_next():
             self._writer.take_over()
-        return self._writer.records_end() and not (has_left_saving and self._has_lost_first_member())
 
     def _answer(self, succeeds: bool) -> bool:
         self._refused_at = None if succeeds else self._step.rank.held
@@ -88,16 +83,9 @@ class Succession:
             return False
         in_step = self._step.begun_by if self._step.started else self._standing.members()
         chosen = self._writer.round or in_step
-        names = self._survivors(quorum)
+        names: Sequence[str] = self._standing.members()  # The survivors may have regrouped within the step.
+        # A writer that has left gracefully has saved before.
+        if self._standing.errored() is not None and self._step.quorums.mailbox.graceful_end != quorum.id:
+            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
         successor = next((name for name in chosen if name in names), "")
         return successor == self._step.quorums.settings.replica_id != chosen[0]
-
-    def _has_lost_first_member(self) -> bool:
-        quorum = self._step.quorums.quorum
-        return quorum is not None and self._standing.members()[0] not in self._survivors(quorum)
-
-    def _survivors(self, quorum: Quorum) -> Sequence[str]:
-        """Return the members that have not died. A writer that has left gracefully has saved before."""
-        if self._standing.errored() is None or self._step.quorums.mailbox.graceful_end == quorum.id:
-            return self._standing.members()  # The survivors may have regrouped within the step.
-        return [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
