@@ -145,9 +145,10 @@ generated-points: $(STAMP)
 	@mkdir -p $(JOURNALS)
 	@$(BIN)/python scripts/fault_points.py --start $(SEED) --sample 40 --total 20000 --journal $(JOURNALS)/points.jsonl
 
+# The jobs often wait for leases, so three of them are needed to keep two cores busy.
 generated-seeds: $(STAMP)
 	@mkdir -p $(JOURNALS)
-	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
+	@$(BIN)/python scripts/generate.py --workers 3 --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
 
 generated-ports: $(STAMP)
 	@mkdir -p $(JOURNALS)

@@ -5,13 +5,18 @@ Each spec here comes from `Job.as_it_happened`, so a fault that was only planned
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from tests.generated.spec import Fault, Spec
 from tests.support.alarms import false_alarms
 
 
-def unexplained(spec: Spec, output: str) -> list[str]:
-    """Return the warnings in a job's output that neither its faults nor its script's features explain."""
-    expected = _expected(spec)
+def unexplained(spec: Spec, output: str, last_faults: Sequence[Fault] = ()) -> list[str]:
+    """Return the warnings in a job's output that neither its faults nor its script's features explain.
+
+    `last_faults` are those faults after which the job has committed no further step.
+    """
+    expected = _expected(spec, last_faults)
     alarms = false_alarms(output, has_faults=bool(spec.faults))
     return [text for text in alarms if not any(words in text for words in expected)]
 
@@ -22,18 +27,22 @@ def explains_exit(spec: Spec, error: str, fault: Fault, *, steps_after: int) -> 
     No collective follows a `break`, so the peers may finish before they learn that the writer has died after
     the last step. Nobody has saved in its place then, and only a checkpoint could repeat the script's end.
     """
-    has_lost_writer = (fault.kind, fault.victim, steps_after) == ("kill", 0, 0)
+    has_lost_writer = _kills_first_replica(fault) and steps_after == 0
     is_final = spec.stops_early and not (spec.checkpoint_every or spec.snapshots)
     return error.startswith("FailedAfterTraining") and has_lost_writer and is_final
 
 
-def _expected(spec: Spec) -> list[str]:
+def _kills_first_replica(fault: Fault) -> bool:
+    return (fault.kind, fault.victim) == ("kill", 0)
+
+
+def _expected(spec: Spec, last_faults: Sequence[Fault]) -> list[str]:
     """Return some words of each warning that this script deserves, although it equals plain torch."""
     restarts = any(fault.hits_all for fault in spec.faults)
     has_checkpoints = bool(spec.checkpoint_every)
     has_saves = has_checkpoints or spec.snapshots
     freezes = any(fault.kind in ("freeze", "hang") for fault in spec.faults)
-    kills_first = any((fault.kind, fault.victim) == ("kill", 0) for fault in spec.faults)
+    loses_writer_at_break = spec.stops_early and any(map(_kills_first_replica, last_faults))
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
         "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
@@ -62,8 +71,8 @@ def _expected(spec: Spec) -> list[str]:
         # All replicas were lost after the final checkpoint.
         "skipping the loop, because the job has already completed": restarts and has_checkpoints,
         # The keeper logs the error that `explains_exit` judges.
-        "but the rest of the script has failed on": kills_first and spec.stops_early,
+        "but the rest of the script has failed on": loses_writer_at_break,
         # With a checkpoint, the same restart runs the end of the script instead of raising that error.
-        "a run that broke out of the loop early": kills_first and spec.stops_early and has_saves,
+        "a run that broke out of the loop early": loses_writer_at_break and has_saves,
     }
     return [words for words, holds in conditions.items() if holds]

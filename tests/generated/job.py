@@ -258,10 +258,13 @@ class Job(_Processes):
             return False
         if (number := process.order["after"]) < 0:
             return True
-        done = max((note["step"] + 1 for one in self.processes for note in one.notes("commit")), default=0)
-        steps_after = done - int((self.folder / f"struck-{number}").read_text())
-        spec = self.as_it_happened()
+        spec, steps_after = self.as_it_happened(), self.steps_after(number)
         return not explains_exit(spec, process.error(), spec.faults[number], steps_after=steps_after)
+
+    def steps_after(self, number: int) -> int:
+        """Return how many steps the job has committed since a fault has struck."""
+        done = max((note["step"] + 1 for one in self.processes for note in one.notes("commit")), default=0)
+        return done - int((self.folder / f"struck-{number}").read_text())
 
     def as_it_happened(self) -> Spec:
         """Return the spec without the faults that have not struck, and without a `break` that has not run."""

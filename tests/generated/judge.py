@@ -144,7 +144,9 @@ def _check_compiler(job: Job) -> None:
 def _check_alarms(job: Job) -> None:
     """Require that a right script gets no warning, apart from those that its spec explains."""
     output = "\n".join(process.log() for process in job.processes)
-    alarms = unexplained(job.as_it_happened(), output)
+    spec = job.as_it_happened()
+    last_faults = [fault for number, fault in enumerate(spec.faults) if job.steps_after(number) == 0]
+    alarms = unexplained(spec, output, last_faults)
     _require(not alarms, f"false alarm: {alarms and alarms[0][:200]}")
 
 

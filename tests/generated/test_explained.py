@@ -37,25 +37,30 @@ FREEZE = (Fault("freeze", step=3),)
             Spec(faults=LOSS, checkpoint_every=3),
             {"faults": FREEZE},
         ),
-        (
-            "training has ended at step 6, but the rest of the script has failed on trainer-0",
-            Spec(faults=(Fault("kill", step=3, victim=0),), stops_early=True),
-            {"stops_early": False},
-        ),
-        *(
-            (
-                "skipping the loop, because the loaded state is from a run that broke out of the loop early",
-                Spec(faults=(Fault("kill", step=3, victim=0),), stops_early=True, checkpoint_every=3),
-                change,
-            )
-            for change in ({"stops_early": False}, {"checkpoint_every": 0}, {"faults": FREEZE})
-        ),
     ],
 )
 def test_the_same_warning_is_a_false_alarm_for_another_script(warning, spec, change):
     output = f"keeper of a WARNING: {warning}\nkeeper of a WARNING: another\n"
     assert unexplained(spec, output) == ["another"]
     assert unexplained(replace(spec, **change), output) == [warning, "another"]
+
+
+@pytest.mark.parametrize(
+    ("warning", "needs_checkpoint"),
+    [
+        ("training has ended at step 6, but the rest of the script has failed on trainer-0", False),
+        ("skipping the loop, because the loaded state is from a run that broke out of the loop early", True),
+    ],
+)
+def test_only_a_kill_of_the_writer_just_before_a_break_explains_these_warnings(warning, needs_checkpoint):
+    kill, output = Fault("kill", step=6, victim=0), f"keeper of a WARNING: {warning}\n"
+    spec = Spec(faults=(kill,), stops_early=True, checkpoint_every=3)
+    assert unexplained(spec, output, [kill]) == []
+    assert unexplained(spec, output, []) == [warning]
+    assert unexplained(replace(spec, stops_early=False), output, [kill]) == [warning]
+    assert unexplained(replace(spec, checkpoint_every=0), output, [kill]) == [warning] * needs_checkpoint
+    for other in (replace(kill, victim=1), replace(kill, kind="freeze")):
+        assert unexplained(replace(spec, faults=(other,)), output, [other]) == [warning]
 
 
 def test_only_a_writer_that_was_killed_just_before_a_break_may_report_a_missing_result():
