@@ -14,6 +14,8 @@ fault, place = os.environ["FAULT"], os.environ["PLACE"]
 net = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
 manager = ftkit.Manager()
+if "ASKS_EARLY" in os.environ and (manager.replica_id, manager.settings.group_rank) == ("trainer-1", 1):
+    place = "after the question"
 local = ftkit.DiLoCo(manager, net, optimizer, sync_every=4)
 loader = torch.ones(4, 4, 4)
 if "COUNTS_STEPS" not in os.environ:
@@ -88,6 +90,21 @@ def test_all_ranks_of_the_peer_save_for_a_writer_that_is_killed_after_the_last_r
     again = job.start_ranks("trainer-0")
     job.wait(lambda: not any(one.alive for one in again), "the restart to exit")
     assert [(one.process.returncode, one.events("step")) for one in again] == [(0, [])] * 2
+
+
+def test_no_rank_saves_if_one_has_asked_before_the_writer_was_killed(job):
+    """A sharded save on only some ranks would hang. The restart must then report the missing result."""
+    job.env |= {"FAULT": "both wait", "PLACE": "after the context", "COUNTS_STEPS": "1", "ASKS_EARLY": "1"}
+    job.env["FTKIT_TIMEOUT"] = "8"
+    writers, peers = (job.start_ranks(f"trainer-{index}") for index in range(2))
+    job.wait(lambda: all(one.events("reached") for one in writers + peers), "the question", writers + peers)
+    for writer in writers:
+        writer.signal(signal.SIGKILL)
+    assert [row["saves"] for row in job.wait_end(peers)] == [False, False]
+    again = job.start_ranks("trainer-0")
+    job.wait(lambda: not any(one.alive for one in again), "the restart to exit")
+    assert not any(one.events("step") for one in again)
+    assert any("FailedAfterTraining" in one.stderr() for one in again)
 
 
 def test_a_peer_that_has_left_the_saving_to_a_killed_writer_does_not_call_the_job_finished(job):
