@@ -18,6 +18,7 @@ import ftkit
 from ftkit.checkpoint.share import Share
 from ftkit.runtime.checkpoints.staging import Staging
 from ftkit.runtime.state.live import LiveState
+from ftkit.runtime.step.collectives import Collective, Collectives
 from tests.algorithms.hsdp_cases import whole
 from tests.algorithms.hsdp_world import Place, World, manager
 from tests.emulator.control import busy, emulated, host_syncs
@@ -189,3 +190,19 @@ def test_a_script_captures_a_graph_while_another_thread_reads_its_tensors(
     with torch.cuda.graph(torch.cuda.CUDAGraph()):
         counter.add_(1)
         assert not thread.submit(read).result(PATIENCE_S)
+
+
+def test_a_script_captures_a_graph_while_the_salvager_redoes_a_bucket(thread: ThreadPoolExecutor) -> None:
+    """A peer may die while `torch.compile` records a backward pass. No capture allows a wait for the GPU."""
+    own, bucket, counter = (torch.full((4,), value, device="cuda") for value in (1.0, 0.0, 0.0))
+    errors: list[Exception] = []
+    collectives = Collectives(lambda _: None, errors.append)
+    collectives.reduce(
+        Collective(collectives, bucket, average=True, held=True, restore=lambda: bucket.copy_(own))
+    )
+    collectives.pause()
+    with torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode="thread_local"):
+        counter.add_(1)
+        thread.submit(collectives.resume).result(PATIENCE_S)
+    assert bucket.equal(own)
+    assert not errors

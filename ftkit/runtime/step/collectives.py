@@ -104,7 +104,7 @@ class Collective:
     filled: torch.cuda.Event | None = None
     """A CUDA event that fires when the tensor's input values have been computed.
 
-    A delayed all-reduce starts on another CUDA stream. That stream must wait for this event.
+    A delayed or repeated all-reduce starts on another CUDA stream. That stream must wait for this event.
     """
     work: Work | None = None
     handed_out: bool = False
@@ -164,6 +164,11 @@ class Collective:
                 if self.handed_out:
                     self._future.set_result(self._given)
             return self._future
+
+    def follow_input(self) -> None:
+        """Let the current stream wait for `filled`. A wait for the device would spoil a graph's capture."""
+        if self.filled is not None:
+            torch.cuda.current_stream(self.tensor.device).wait_event(self.filled)
 
     def hand_out(self) -> None:
         """Make the result available to the threads that wait for it. Later calls have no effect.
@@ -289,7 +294,7 @@ class Collectives:
                     self._calls.append(call)
                     if not self.paused:
                         self._offer(call)
-                    if not call.started and call.tensor.is_cuda:  # it may start on another stream
+                    if call.tensor.is_cuda and (call.restore is not None or not call.started):
                         call.filled = torch.cuda.current_stream(call.tensor.device).record_event()
             if call.last:
                 self._collect_held()
@@ -420,8 +425,6 @@ class Collectives:
 
     def resume(self) -> None:
         """Restart the step's all-reduces among the replicas that are now in the quorum."""
-        for device in {call.tensor.device for call in tuple(self._calls) if call.tensor.is_cuda}:
-            torch.cuda.synchronize(device)  # another thread's stream may still compute gradients
         with self.lock:
             self._generation += 1  # ignore late results of the first attempt
             self.paused = False
@@ -430,6 +433,7 @@ class Collectives:
                 return
             for call in self._calls:
                 if call.started and call.restore is not None:
+                    call.follow_input()
                     call.restore()
                     call.divided_by = 1
                 call.started = call.done = False
@@ -498,8 +502,7 @@ class Collectives:
             for call in admitted:
                 self.moved_at = time.monotonic()  # The watchdog must not see a started call with an old time.
                 call.started = True
-                if call.filled is not None:
-                    torch.cuda.current_stream(call.tensor.device).wait_event(call.filled)
+                call.follow_input()
                 call.work = self._launch(call)
         except Exception as error:  # the group was just aborted, or its backend failed
             self._failed(error, generation)
