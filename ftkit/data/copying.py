@@ -1,4 +1,4 @@
-"""Copy the samples and batches that ftkit reads ahead, because a stream may fill the same buffer again."""
+"""Copy samples and batches, because a stream may fill the same buffer again, and a script may edit them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, default_collate
 
 
@@ -50,6 +51,24 @@ def copy_of(value: Any, parents: tuple[int, ...] = ()) -> Any:
     for name in names:
         object.__setattr__(other, name, copy_of(getattr(value, name), parents))
     return other
+
+
+class _CloningTensors(TorchFunctionMode):
+    """Lets `copy.deepcopy` copy only a tensor's own elements, and not the storage behind it."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is not torch.Tensor.__deepcopy__:
+            return func(*args, **kwargs or {})
+        tensor, memo = args
+        clone = tensor.detach().clone().requires_grad_(tensor.requires_grad)
+        vars(clone).update(copy.deepcopy(vars(tensor), memo) | vars(clone))
+        return clone
+
+
+def deep_copy_of(value: Any) -> Any:
+    """Copy a batch with all objects within it, but not the corpus of which its tensors are slices."""
+    with _CloningTensors():
+        return copy.deepcopy(value)
 
 
 def _is_pinned(tensor: torch.Tensor) -> bool:

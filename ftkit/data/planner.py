@@ -6,7 +6,6 @@ The random numbers that order, load and train a batch depend only on the job's s
 
 from __future__ import annotations
 
-import copy
 import logging
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -15,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from ftkit.data.checks.stream_check import hash_of
+from ftkit.data.copying import deep_copy_of
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.table import Owner
@@ -195,7 +195,7 @@ class Planner:
             for slot in sorted(batches)
         )
         if planned.needs_trial and not members:
-            members.append(replace(own, batch=copy.deepcopy(own.batch), is_trial=True, reached={}))
+            members.append(replace(own, batch=deep_copy_of(own.batch), is_trial=True, reached={}))
         key = self._seed.key(self.name, *place, "step") if planned.may_lack else own.key
         self._seed.begin_step(key, self._globals, is_common=planned.may_lack)
         share = len(set(takers)) / (len(takers) - len(idle))
