@@ -12,10 +12,11 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics, versions
+from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.state.digest import checksums
-from ftkit.runtime.state.torch_inside import buffers_of
+from ftkit.runtime.state.torch_inside import buffers_of, is_taken_back
 
 _SMALL_BYTES = 4096
 """The number of bytes at the start of each CPU buffer that are checked for changes in every step.
@@ -129,7 +130,8 @@ class Backup:
 
     def restore_quickly(self) -> None:
         """Restore the buffers without waiting for a GPU. The caller has undone any assignment of a buffer."""
-        if self._in_place is not None:
+        is_lost = any(is_taken_back(slot.tensor) for slot, _ in self._copies)
+        if not is_lost and self._in_place is not None:
             tensors, aliases, copies = self._in_place
             addresses = torch.Tensor.data_ptr
             is_alike = [*map(_LAYOUT, tensors)] == [*map(_LAYOUT, copies)]
@@ -153,6 +155,9 @@ class Backup:
         skipped = {m for m in doubtful if m in self._scalars and _scalars(m) != self._scalars[m]}
         for (module, key, tensor), copy in self._copies:
             if module in skipped:
+                continue
+            if is_taken_back(tensor):
+                buffers_of(module)[key] = copy.clone()
                 continue
             buffers_of(module)[key] = tensor
             if (tensor.shape, tensor.dtype, tensor.device) != (copy.shape, copy.dtype, copy.device):
@@ -218,7 +223,7 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 
 def _stamp(tensor: torch.Tensor) -> tuple[object, ...]:
-    version = 0 if tensor.is_inference() else versions([tensor])[0]
+    version = version_of(tensor)
     address = tensor.data_ptr()
     size = tensor.nbytes
     is_readable = address and tensor.is_cpu and tensor.is_contiguous()

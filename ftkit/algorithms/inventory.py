@@ -58,12 +58,14 @@ class Inventory:
         self.modules: dict[str, nn.Module] = {}
         self.ignored: set[str] = set()
         """The names in `_ddp_params_and_buffers_to_ignore`."""
+        self.shard_groups: list[ShardGroup] = []
         self.num_shards = 1
         for index, root in enumerate(roots):
             refuse_fsdp1(root)
             _refuse_lazy(root)
             reshard(root)  # after an evaluation, `parameters()` returns the gathered weights
             groups = shard_groups(root)
+            self.shard_groups += groups
             prefix = f"{index}." if len(roots) > 1 else ""
             self.num_shards = max([self.num_shards, *(group.ranks for group in groups)])
             self.registered += root.parameters()
@@ -77,7 +79,7 @@ class Inventory:
         sparse = {parameter for root in roots for parameter in sparse_parameters(root)}
         self.sparse = dict.fromkeys(parameter for parameter in self.averaged if parameter in sparse)
         """The parameters whose gradients are expected to be sparse, as an ordered set."""
-        self.is_sharded = any(self.groups.values())
+        self.is_sharded = bool(self.shard_groups)
         self.has_ddp = has_torch_ddp(roots)
         """Whether torch's DDP averages gradients within the group, at the end of the backward pass."""
         self.is_on_meta = any(parameter.is_meta for parameter in self.names)

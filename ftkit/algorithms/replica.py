@@ -10,7 +10,7 @@ the pass instead.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any
@@ -260,6 +260,12 @@ class Replica:
         self.buffers.set_due(True)
         self.buffers.before_forward(accumulates=True)
 
+    def finish_reductions(self, stack: ExitStack) -> None:
+        """Until `stack` is closed, let no backward pass end while FSDP2 may still write to a gradient."""
+        if not self._in_schedule:  # A pipeline schedule reduces the gradients after all its passes.
+            for group in self._model.shard_groups:
+                group.finish_reductions(stack)
+
     def back_up_buffers(self) -> Callable[[], None]:
         """Return a function that undoes what later passes do to the buffers and to the extra state."""
         return self.buffers.back_up_for_parts()
@@ -268,6 +274,11 @@ class Replica:
     def modules(self) -> Iterable[nn.Module]:
         """The model's modules."""
         return self._model.modules.values()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the step has gradients that are not averaged, and the script has not turned that off."""
+        return self._owes_in == self._passes.step and self.syncs_gradients and not self._held_back
 
     def average(self) -> None:
         """Average the current gradients now, for example if all backward passes ran under `no_sync`."""
@@ -326,7 +337,7 @@ class Replica:
             if not self._by_wrapper and self._outer is None:
                 self._outer = number
                 at_end_of_backward(self._end_outer)
-            if not self._by_wrapper or self._passes.by_hand or self._passes.more_follow:
+            if not self._by_wrapper or self._passes.by_hand or self._passes.defers:
                 return
             if not accumulates_all_gradients():
                 # The script may assign the result of `autograd.grad` to `.grad`, or compute its loss from it.
@@ -535,7 +546,7 @@ class Replica:
             self._passes.end_backward()
             self._held_back = self._model.is_sharded and not step.is_last
             self._owes_in = self._passes.step  # some schedules write gradients without calling hooks
-            if not (self._passes.by_hand or self._passes.more_follow):
+            if not (self._passes.by_hand or self._passes.defers):
                 self.average()
 
     # -- a backward pass -----------------------------------------------------------------------------
@@ -567,7 +578,7 @@ class Replica:
         self._held_back = False
         if self._passes.unused:
             self._passes.note_used(parameter)
-        if not self.syncs_gradients or self._passes.more_follow or self._in_schedule or number == OUTSIDE:
+        if not self.syncs_gradients or self._passes.defers or self._in_schedule or number == OUTSIDE:
             return
         if self._by_wrapper:
             if running is None and (self.last_backward == number or self._expects_in == self._passes.step):

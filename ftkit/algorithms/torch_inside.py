@@ -7,7 +7,8 @@ The package's other modules use them only through this module (invariant H7).
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import ExitStack
 from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar
 
@@ -17,6 +18,7 @@ from torch._C._dynamo.eval_frame import get_eval_frame_callback
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.errors import ConfigError
 from ftkit.runtime.private_names import check_once
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp, uncompiled
@@ -59,6 +61,11 @@ def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], 
     return hooks
 
 
+def muted(gradient: torch.Tensor | None) -> torch.Tensor | None:
+    """Replace a gradient with zeros. torch passes None to a hook if a function has computed no gradient."""
+    return None if gradient is None else torch.zeros_like(gradient)
+
+
 def watch_backward(
     output: object, begun: Callable[[], None], ended: Callable[[], None], mutes: bool = False
 ) -> bool:
@@ -87,7 +94,7 @@ def watch_backward(
     for tensor in found:
         tensor.register_hook(on_gradient)
         if mutes:
-            tensor.register_hook(lambda grad: None if grad is None else torch.zeros_like(grad))
+            tensor.register_hook(muted)
     return bool(found)
 
 
@@ -130,12 +137,15 @@ def may_get_gradient(parameter: torch.Tensor) -> bool:
     return bool(_torch._C._will_engine_execute_node(torch.autograd.graph.get_gradient_edge(parameter).node))
 
 
-def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
+def versions(tensors: Collection[torch.Tensor]) -> list[int]:
     """Return the version counter of each tensor.
 
     torch increments the counter on every in-place operation. A write through `.data` is not counted.
     """
-    return [*map(attrgetter("_version"), tensors)]
+    try:
+        return [*map(attrgetter("_version"), tensors)]
+    except RuntimeError:  # An inference tensor has no counter.
+        return [*map(version_of, tensors)]
 
 
 def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
@@ -220,8 +230,9 @@ def scale_all(tensors: list[torch.Tensor], factor: torch.Tensor) -> None:
 class ShardGroup:
     """The parameters that FSDP2 gathers and reduces together."""
 
-    def __init__(self, group: Any, place: int) -> None:
+    def __init__(self, group: Any, state: Any, place: int) -> None:
         self._group = group
+        self._state = state
         self.place = place
         """The position, in `model.modules()`, of the module that owns these parameters.
 
@@ -242,6 +253,16 @@ class ShardGroup:
         """
         return bool(self._group.all_reduce_grads)
 
+    def finish_reductions(self, stack: ExitStack) -> None:
+        """Until `stack` is closed, let each backward pass end with a wait for FSDP2's own streams.
+
+        The script turns that wait off with `set_is_last_backward(False)`. The setting covers a whole model.
+        """
+        context = self._state._state_ctx
+        if not context.is_last_backward:
+            context.is_last_backward = True
+            stack.callback(setattr, context, "is_last_backward", False)
+
 
 def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
     """Return FSDP2's parameter groups in a module and its descendants."""
@@ -256,7 +277,7 @@ def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
             if groups is None:  # older torch releases have at most one group
                 groups = [group for group in (state._fsdp_param_group,) if group is not None]
             for group in groups:
-                found.setdefault(id(group), ShardGroup(group, place))
+                found.setdefault(id(group), ShardGroup(group, state, place))
     return list(found.values())
 
 

@@ -23,7 +23,7 @@ from ftkit.manager import Manager, passes_of, state_of
 from ftkit.runtime.state.generators import RandomGenerator
 from ftkit.runtime.state.hidden import report
 from ftkit.runtime.state.objects import load_object, save_object
-from ftkit.runtime.state.torch_inside import buffers_of
+from ftkit.runtime.state.torch_inside import buffers_of, is_taken_back
 
 _OF_TORCH = frozenset(vars(nn.Module()))
 _MUTABLE = (*CONTAINERS, tuple, np.ndarray, torch.Tensor)
@@ -42,6 +42,8 @@ class _Value(NamedTuple):
     """Its holder's id, and its name there."""
     read: Callable[[], Any]
     load: Callable[[Any], object] | None = None
+    table: Table | None = None
+    """The attributes or the buffers of its holder, if it is one of them."""
 
 
 def _is_metric(holder: object) -> bool:
@@ -87,13 +89,23 @@ class _Mark:
 
     def undo(self, assignments: Iterable[tuple[Table, str, Any]]) -> None:
         """Take back a result of `assignments`, and give the values their contents back."""
+        restored = {
+            (id(value.table), value.name[1]): content.let_go(value.table.get(value.name[1]))
+            for value, content in self.contents
+            if value.table is not None
+        }
         for table, key, value in assignments:
             if value is _MISSING:
                 table.pop(key, None)
-            else:
+            elif (id(table), key) in restored:
+                table[key] = restored[id(table), key]
+            elif not is_taken_back(value):  # The model's wrapper has a copy of such a buffer.
                 table[key] = value
         for value, content in self.contents:
-            if value.load is None or not content.equals(value.read()):
+            if value.load is None:
+                content.restore()
+            elif not content.equals(present := value.read()):
+                content.let_go(present)
                 content.restore()
 
 
@@ -155,10 +167,11 @@ class Traces:
             table = vars(holder)
             for key in table.keys() - self._ignored:
                 if type(value := table[key]) not in CONSTANTS and _is_mutable(value):
-                    values.append(_Value((id(holder), key), partial(_itself, value)))
+                    values.append(_Value((id(holder), key), partial(_itself, value), table=table))
             if id(holder) in others:
-                buffers = buffers_of(others[id(holder)]).items()
-                values += [_Value((id(holder), key), partial(_itself, one)) for key, one in buffers]
+                buffers: Table = buffers_of(others[id(holder)])
+                for key, one in buffers.items():
+                    values.append(_Value((id(holder), key), partial(_itself, one), table=buffers))
         if not self._is_learning:
             values = [value for value in values if value.name not in self._constants]
         return _Mark(holders, values, on_host=self._is_learning)

@@ -8,18 +8,19 @@ script's code, so it also finds a change that the script makes by hand.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from operator import is_
 from typing import Any, NamedTuple
 
 import torch
 
-from ftkit.algorithms.torch_inside import versions
+from ftkit.algorithms.torch_inside import muted, versions
 from ftkit.data.torch_inside import around_backward
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.digest import sums_of
 from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+from ftkit.runtime.step.passes import Averager
 
 _GRADIENTS = (
     "with planned_batch, only backward() may change the gradients within a batch's forward and backward "
@@ -59,8 +60,11 @@ def marks_of(tensors: Sequence[torch.Tensor], *, reads: bool = False) -> Marks:
 class PartWatch:
     """Watches the parameters and their gradients during some parts. A thorough watch reads the values."""
 
-    def __init__(self, parameters: Sequence[torch.Tensor], *, is_thorough: bool) -> None:
+    def __init__(
+        self, parameters: Sequence[torch.Tensor], replicas: Sequence[Averager], *, is_thorough: bool
+    ) -> None:
         self._parameters = parameters
+        self._replicas = replicas
         self._is_thorough = is_thorough
         self._mutes = False
         self._is_first = True
@@ -75,6 +79,10 @@ class PartWatch:
         gradients = [gradient for p in self._parameters if (gradient := p.grad) is not None]
         return marks_of(gradients, reads=self._is_thorough)
 
+    def accept_gradients(self) -> None:
+        """Compare with the present gradients from now on, because ftkit itself has replaced some."""
+        self._gradients = self._mark_gradients()
+
     def _compare_gradients(self) -> None:
         self._has_changed |= not self._gradients.matches(self._mark_gradients())
 
@@ -85,9 +93,12 @@ class PartWatch:
         self._compare_gradients()
         self._gradients = marks_of(())  # The backward pass may free them.
         if self._mutes and kwargs.get("accumulate_grad"):
-            roots = tuple(root if root is None else torch.zeros_like(root) for root in roots)
+            roots = tuple(map(muted, roots))
         try:
-            return run(outputs, roots, *args, **kwargs)
+            with ExitStack() as stack:
+                for replica in self._replicas:  # ftkit reads and scales the gradients after this pass.
+                    replica.finish_reductions(stack)
+                return run(outputs, roots, *args, **kwargs)
         except RuntimeError as error:
             # In the first part, the same pass would fail in plain torch, whose message is right then.
             if not self._is_first and "backward through the graph a second time" in str(error):

@@ -18,18 +18,21 @@ import copy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import torch
 
-from ftkit.algorithms.torch_inside import outside_compiler
+from ftkit.algorithms.torch_inside import muted, outside_compiler
 from ftkit.data.part_traces import Traces
 from ftkit.data.part_watch import PartWatch, marks_of
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
 from ftkit.runtime.features.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.seeds import Generators, restored, seed
+from ftkit.runtime.step.planned import SKIPS_BACKWARD
 
 T = TypeVar("T")
 
@@ -180,10 +183,14 @@ class Parts:
         draw = self._draw
         parameters = self._parameters()
         _scale(parameters, 1 / draw.share)
+        lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(draw.members) > 1 else []
         undoing = draw.traces.begin()
         watched = [*parameters, *draw.traces.other_parameters()] if draw.is_thorough else parameters
-        watch = PartWatch(watched, is_thorough=draw.is_thorough)
+        begin_watch = partial(PartWatch, watched, self._passes.replicas, is_thorough=draw.is_thorough)
+        watch = begin_watch()
+        num_backwards = []
         for part in draw.members:
+            before = self._passes.num_begun
             is_first = part is draw.members[0]
             is_own = part is draw.members[-1]
             with ExitStack() as stack:
@@ -191,14 +198,39 @@ class Parts:
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
                 if not part.counts:
                     _mute(parameters, stack)
-                stack.enter_context(watch.running(mutes=part.is_trial, is_first=is_first))
-                yield part, batch
+                with watch.running(mutes=part.is_trial, is_first=is_first):
+                    yield part, batch
+                if not is_own and (fresh := [p for p in lacking if p.grad is not None]):
+                    _take_from_graph(fresh)  # The undoing may write to a graph's memory too.
+                    lacking = [p for p in lacking if p.grad is None]
+                    watch.accept_gradients()
+            num_backwards.append(self._passes.num_begun - before)
             if self._manager.errored() is None:
                 watch.check()
             if is_first and not is_own:
-                _take_from_graphs(parameters)
-                watch = PartWatch(watched, is_thorough=draw.is_thorough)
+                watch = begin_watch()
+        self._end_with_average(has_skipped=num_backwards[-1] < max(num_backwards))
         _scale(parameters, draw.share)
+
+    def _end_with_average(self, *, has_skipped: bool) -> None:
+        """Average the gradients unless the own part has. `has_skipped` means that it lacks a backward pass.
+
+        A rank cannot know which passes its peers have run. If they wait in one that it has skipped, the step
+        therefore fails. From then on, no part averages, and the ranks agree here on the models that need it.
+        """
+        planned = self._passes.planned
+        runtime = wrapper_interface(self._manager)
+        due = [int(replica.is_due) for replica in self._passes.replicas]
+        if not (due and (planned.averages_late or has_skipped)):
+            return
+        if runtime.has_peers and not planned.averages_late:
+            if any(due) and planned.note_skip():
+                self._manager.report_error(FtkitError(SKIPS_BACKWARD))
+            return
+        with planned.own_collectives():
+            agreed = runtime.ask(lambda votes: votes.highest(due)) if runtime.has_peers else due
+            for replica in compress(self._passes.replicas, agreed or due):
+                replica.average()
 
     def _parameters(self) -> list[torch.Tensor]:
         optimized = (p for wrapper in self._passes.updates.wrappers for p in parameters_of(wrapper.optimizer))
@@ -242,13 +274,13 @@ def _mute(parameters: Sequence[torch.Tensor], stack: ExitStack) -> None:
     """Let a part add zeros to the gradients, also of a parameter that the loss uses without the model."""
     for parameter in parameters:
         if parameter.requires_grad:
-            stack.callback(parameter.register_hook(torch.zeros_like).remove)  # type: ignore[no-untyped-call]
+            stack.callback(parameter.register_hook(muted).remove)  # type: ignore[no-untyped-call]
 
 
-def _take_from_graphs(parameters: Sequence[torch.Tensor]) -> None:
-    """Copy the gradients on a GPU. They may be in a CUDA graph's memory, which its next run overwrites."""
+def _take_from_graph(parameters: Sequence[torch.Tensor]) -> None:
+    """Copy new gradients. They may be in a CUDA graph's memory, which its next run overwrites."""
     for parameter in parameters:
-        if parameter.is_cuda and parameter.grad is not None:
+        if parameter.grad is not None:
             parameter.grad = parameter.grad.clone()
 
 

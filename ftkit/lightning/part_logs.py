@@ -96,7 +96,8 @@ class PartLogs(Feature):
             place = self._num_draws, part.slot, hook, name
             chosen = {option: bool(options[option]) for option in _OPTIONS}
             is_double = value.dtype is torch.float64
-            self._entries.append(_Entry(*place, value.detach(), is_double, int(size), reduction, chosen))
+            kept = value.detach().clone()  # The next part would overwrite the output of a CUDA graph.
+            self._entries.append(_Entry(*place, kept, is_double, int(size), reduction, chosen))
 
     def share(self) -> None:
         """Log the values of a loop over parts. They are this rank's own until the step's last batch."""

@@ -10,7 +10,7 @@ import copy
 import math
 import sys
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
 from itertools import chain, repeat
 from operator import is_
@@ -20,7 +20,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
+from ftkit.runtime.state.torch_inside import is_taken_back
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
@@ -51,6 +53,8 @@ class Savepoint:
         self.copies: dict[int, tuple[Any, Any]] = {}
         """Each container, tensor and array by its id, with a copy of its content."""
         self._left_out: set[int] = set()
+        self._on_gpu: dict[int, int] = {}
+        """The version counters of the copied tensors that may be outputs of a CUDA graph, by their ids."""
         self.nbytes = 0
         """The size of the copied tensors and arrays."""
 
@@ -78,7 +82,7 @@ class Savepoint:
             value = waiting.pop()
             if type(value) in constants or id(value) in self.copies:
                 continue
-            if is_shallow and not _is_data(value):
+            if (is_shallow and not _is_data(value)) or is_taken_back(value):
                 self._left_out.add(id(value))
                 continue
             if isinstance(value, CONTAINERS):
@@ -96,9 +100,29 @@ class Savepoint:
         content = value.detach().to(self._device, copy=True) if torch.is_tensor(value) else value.copy()
         self.copies[id(value)] = value, content
         self.nbytes += size
+        if type(value) is torch.Tensor and value.is_cuda and not value.requires_grad:
+            self._on_gpu[id(value)] = version_of(value)
+
+    def _renew(self, keys: Iterable[int]) -> None:
+        """Let a new tensor take the place of each of these, so that `restore` does not write to them."""
+        old = {key: self.copies.pop(key) for key in [*keys]}
+        if not old:
+            return
+        new = {key: content.to(tensor.device, copy=True) for key, (tensor, content) in old.items()}
+        for key, tensor in new.items():
+            self.copies[id(tensor)] = tensor, old[key][1]
+            self._on_gpu[id(tensor)] = version_of(tensor)
+            del self._on_gpu[key]
+        for value, content in self.copies.values():
+            if isinstance(value, dict):
+                content.update({key: _renewed(one, new) for key, one in content.items()})
+            elif isinstance(value, CONTAINERS):
+                content[:] = [_renewed(one, new) for one in content]
+        self._states = [(_renewed(state, new), load) for state, load in self._states]
 
     def restore(self) -> None:
         """Give each object its content back, and then load the states in the order of their addition."""
+        self._renew(key for key in self._on_gpu if is_taken_back(self.copies[key][0]))
         for value, content in self.copies.values():
             if isinstance(value, CONTAINERS):
                 _refill(value, content)
@@ -107,6 +131,18 @@ class Savepoint:
         for state, load in self._states:
             if load is not None:
                 load(state)
+
+    def let_go(self, present: Any) -> Any:
+        """Keep `restore` from writing to the GPU's tensors that the last state has replaced with others.
+
+        Such a tensor may be the output of a CUDA graph, which has reused the memory since. `present` is the
+        state as it is now. The result is the state that `restore` restores, with new tensors in those places.
+        """
+        if self._on_gpu:
+            held = _ids_within(present, is_shallow=self._states[-1][1] is None)
+            gone = self._on_gpu.keys() - held
+            self._renew(key for key in gone if version_of(self.copies[key][0]) == self._on_gpu[key])
+        return self._states[-1][0]
 
     def export(self) -> Any:
         """Return the last state as it was when it was added. It shares only the copied tensors and arrays."""
@@ -125,7 +161,7 @@ class Savepoint:
         seen = set()
         while waiting:
             before, now = waiting.pop()
-            if type(before) is not type(now):
+            if type(before) is not type(now) or is_taken_back(now):
                 return False
             if before is now and id(before) in self._left_out:
                 continue
@@ -139,6 +175,25 @@ class Savepoint:
                 return False
             waiting += () if isinstance(now, set) else zip(old, new, strict=True)
         return True
+
+
+def _ids_within(state: Any, *, is_shallow: bool) -> set[int]:
+    """Return the ids of all values that a nested state reaches."""
+    found: dict[int, Any] = {}
+    waiting = [state]
+    while waiting:
+        value = waiting.pop()
+        if type(value) not in CONSTANTS and id(value) not in found and (_is_data(value) or not is_shallow):
+            found[id(value)] = value
+            waiting += _parts(value)
+    return set(found)
+
+
+def _renewed(value: Any, new: Mapping[int, torch.Tensor]) -> Any:
+    if not isinstance(value, tuple):
+        return new.get(id(value), value)
+    items = [_renewed(item, new) for item in value]
+    return value if all(map(is_, items, value)) else getattr(value, "_make", type(value))(items)
 
 
 def with_memory_of(own: Any, received: Any, used: set[int]) -> Any:

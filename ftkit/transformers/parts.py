@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from ftkit.accelerate.processes import Processes
+from ftkit.data.copying import copy_of
 from ftkit.data.parts import Parts, PlannedDraw, PlannedPart
 from ftkit.data.proxy import patched
 from ftkit.frameworks.prepared import place_of
@@ -92,6 +93,9 @@ class DrawnParts:
         # Another loss than TRL's may depend on what `gather` returns, so that call is refused.
         is_trl = type(self._trainer).compute_loss.__module__.startswith("trl.")
         names = ("gather_for_metrics", "gather") if is_trl else ("gather_for_metrics",)
+        # `training_step` makes this call too. After an evaluation, it moves a schedule-free model's weights.
+        if callable(train := getattr(self._trainer.optimizer, "train", None)):
+            train()
         self._gathered = []
         losses: list[Any] = []
         # The Trainer multiplies a loss per token by the number of processes.
@@ -103,7 +107,8 @@ class DrawnParts:
                 gathers = {name: partial(self._gather, getattr(accelerator, name), calls) for name in names}
                 with patched(accelerator, **gathers):
                     loss = method(model, batch, *args, **kwargs)
-                losses.append(loss if part.counts else torch.zeros_like(loss))
+                # The next part would overwrite the output of a CUDA graph.
+                losses.append(loss.clone() if part.counts else torch.zeros_like(loss))
                 if part.counts:
                     self._gathered.append(calls)
         loss = sum(losses[1:], losses[0]) * draw.share
@@ -127,7 +132,7 @@ class DrawnParts:
         if not self._passes.planned.in_part:  # `gather_for_metrics` calls `gather`.
             return gather(data, *args, **kwargs)
         earlier = [others[len(calls)] for others in self._gathered if len(calls) < len(others)]
-        calls.append(data)
+        calls.append(copy_of(data))
         if self._passes.more_follow:
             return data
         if (

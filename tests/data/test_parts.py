@@ -51,6 +51,68 @@ def test_only_the_first_step_has_a_trial_and_it_changes_no_result(replicas):
         assert seen == [(0, False), *((step, True) for step in range(6))]
 
 
+class Rows:
+    def __init__(self, rows):
+        self.nested = {"rows": [rows]}
+
+
+def test_the_trial_copies_a_slice_and_not_the_corpus_behind_it(replicas):
+    """A corpus of tokens is often larger than the memory."""
+
+    def run(manager, _):
+        sizes = []
+
+        def body(model, _, batch):
+            [rows] = batch.nested["rows"]
+            sizes.append(rows.untyped_storage().nbytes())
+            loss_of(model, rows).backward()
+
+        loader = DataLoader(ROWS.split(4), batch_size=None, collate_fn=Rows)
+        train(manager, network(), loader, body=body)
+        return sizes[:2]
+
+    assert of_two(replicas, 2, run) == [[ROWS[:4].nbytes, ROWS.nbytes]] * 2
+
+
+class WithoutGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(_, x, gain):
+        return x * gain
+
+    @staticmethod
+    def backward(_, gradient):
+        return gradient, None
+
+
+def test_the_trial_accepts_a_function_that_gives_a_parameter_no_gradient(replicas):
+    start = network()
+
+    def run(manager, _):
+        def body(model, _, batch):
+            WithoutGradient.apply(loss_of(model, batch), model.module.gain).backward()
+
+        net = copy.deepcopy(start)
+        net.gain = nn.Parameter(torch.ones((), dtype=torch.float64))
+        return train(manager, net, DataLoader(ROWS, 4), body=body)
+
+    for state in of_two(replicas, 2, run):
+        assert state.pop("gain") == 1
+        assert_equal(state, plain_torch(copy.deepcopy(start), PAIRS))
+
+
+def test_inference_tensors_may_be_in_a_batch_and_in_a_teacher():
+    """They have no version counter."""
+    with torch.inference_mode():
+        teacher = network().requires_grad_(False)
+    collate = torch.inference_mode()(torch.stack)
+    with alone(2, state={"teacher": teacher}) as manager:
+        loader = DataLoader(ROWS, 4, collate_fn=collate)
+        found = train(
+            manager, network(), loader, body=lambda model, _, x: loss_of(model, x.clone()).backward()
+        )
+    assert_equal(found, plain_torch(network(), PAIRS))
+
+
 def test_a_gan_that_reuses_its_fakes_is_refused_although_nobody_is_absent(replicas):
     def run(manager, _):
         maker, critic = nn.Linear(3, 3).double(), nn.Linear(3, 1).double()

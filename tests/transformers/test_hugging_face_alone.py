@@ -42,6 +42,25 @@ def test_the_trainer_refuses_an_unsupported_argument_by_name(name, value, tmp_pa
         Trainer(Model(), arguments, callbacks=[FtkitCallback(alone=True)])
 
 
+def test_a_schedule_free_optimizer_trains_on_after_an_evaluation_with_a_planned_batch(tmp_path):
+    """Its `train()` moves the weights back, which must not count as a change within a part."""
+    pytest.importorskip("schedulefree")
+    from ftkit.transformers import FtkitCallback
+
+    def weights(**options):
+        free = {"optim": "schedule_free_adamw", "lr_scheduler_type": "constant", "save_strategy": "no"}
+        trainer = make_trainer(tmp_path, plain=True, **free, **options)
+        trainer.eval_dataset = SAMPLES
+        trainer.args.eval_strategy, trainer.args.eval_steps = "steps", 2
+        trainer._get_train_sampler = lambda *_: range(len(SAMPLES))
+        trainer.train()
+        assert sum("eval_runtime" in line for line in trainer.state.log_history) == 2
+        return trainer.model.state_dict()
+
+    found = weights(callbacks=[FtkitCallback(alone=True, planned_world_size=2)])
+    torch.testing.assert_close(found, weights(gradient_accumulation_steps=2))
+
+
 def test_a_search_is_refused_because_each_replica_would_draw_its_own_trials(tmp_path):
     from ftkit.transformers import FtkitCallback
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, TypeVar
@@ -142,3 +143,29 @@ def uncompiled(method: Method) -> Method:
     """Keep `torch.compile` out of a method and of all that it calls. Its first call imports the compiler."""
     disable: Callable[[Method], Method] = torch._disable_dynamo  # type: ignore[attr-defined, assignment]
     return disable(method)
+
+
+def forbid_private_generators() -> None:
+    """Let compiled code draw from the GPU's generator, also for what an activation checkpoint recomputes.
+
+    By default, the compiler gives each such operator a generator of its own, which it seeds only once. Code
+    that it has compiled in that way is discarded.
+    """
+    from torch._functorch import config
+
+    if config.graphsafe_rng_functionalization:
+        config.graphsafe_rng_functionalization = False
+        dynamo = sys.modules.get("torch._dynamo")
+        has_compiled = dynamo is not None and dynamo.utils.counters["aot_autograd"]
+        if has_compiled and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.compiler.reset()
+
+
+def is_taken_back(value: object) -> bool:
+    """Return whether a value was the output of a CUDA graph, and torch now refuses any access to it."""
+    try:
+        if type(value) is torch.Tensor and value.is_cuda:
+            value.data_ptr()
+    except RuntimeError as error:
+        return "CUDAGraphs" in str(error)
+    return False

@@ -7,7 +7,7 @@ only if its backward pass has completed.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Set
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Protocol
 
 import torch
@@ -36,8 +36,18 @@ class Averager(Protocol):
     def average_what_is_owed(self) -> None:
         """Average the gradients that were accumulated in this step without being averaged."""
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the step has gradients that are not averaged, and the script has not turned that off."""
+
+    def average(self) -> None:
+        """Average the present gradients."""
+
     def before_parts(self) -> None:
         """Give all ranks the same buffers for the parts of `planned_batch`."""
+
+    def finish_reductions(self, stack: ExitStack) -> None:
+        """Until `stack` is closed, let no backward pass end while FSDP2 may still write to a gradient."""
 
     def back_up_buffers(self) -> Callable[[], None]:
         """Return a function that undoes what later passes do to the buffers and to the extra state."""
@@ -250,6 +260,11 @@ class Passes:
         A state that was sent or saved there would lack the rest of the loop's body.
         """
         return self._is_from_loader and self.num_forwards > 0
+
+    @property
+    def defers(self) -> bool:
+        """Whether ftkit averages only after the running backward pass, whatever the script has asked for."""
+        return self.more_follow or (self.planned.averages_late and self.planned.in_part)
 
     def note_fixed_batch(self) -> None:
         """Record that a loader keeps the global batch size constant."""

@@ -7,14 +7,15 @@ first step, and not in its first fault.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from ftkit.config import Settings
 from ftkit.core.goodput import Loads
 from ftkit.errors import ConfigError
+from ftkit.runtime.feature import Feature, Poll
 from ftkit.runtime.state.seeds import JobSeed
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, forbid_private_generators
 
 USE_PARTS = (
     "with planned_batch, a rank may have to train on several batches of its prepared loader at once. Run the "
@@ -24,10 +25,16 @@ REPEATS_TRIAL = (
     "the job's first step runs one batch twice, to try out an absence, and the script may have counted both "
     "in a sum over the ranks. The step is repeated without that trial; ftkit.PlannedSum avoids this"
 )
+SKIPS_BACKWARD = (
+    "a rank has sent no gradients where its peers have, probably because a part has skipped backward(). The "
+    "step is repeated, and the job averages after the loop over the parts from now on"
+)
 
 
-class PlannedBatch:
+class PlannedBatch(Feature):
     """One process's record of its parts, which `Passes` keeps up to date."""
+
+    in_local_training = False
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.is_on = settings is not None and settings.planned_batch
@@ -52,7 +59,15 @@ class PlannedBatch:
         """How the ranks share the parts of the running step."""
         self.has_stray_pass = False
         """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
+        self._has_seen_skip = False
+        self.averages_late = False
+        """Whether the members have agreed to average after a loop over the parts, and not in the own part.
+
+        That is slower, but a rank may then skip any backward pass.
+        """
         self.seed = JobSeed(0 if settings is None else settings.group_rank)
+        if self.is_on:  # A part's seed must reach all of its random numbers.
+            forbid_private_generators()
 
     @property
     def needs_trial(self) -> bool:
@@ -64,6 +79,22 @@ class PlannedBatch:
         self.loads = Loads()
         self.shares_logs = self.may_lack and revision > 0
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
+
+    def note_skip(self) -> bool:
+        """Let the next quorum average late, because a part may have skipped a backward pass.
+
+        Return False if that cannot explain why the ranks have sent different gradients.
+        """
+        self._has_seen_skip |= self.may_lack
+        return self.may_lack and not self.averages_late
+
+    def opening_ballot(self) -> Poll | None:
+        """Return whether this rank knows of a skipped backward pass."""
+        return Poll([int(self._has_seen_skip)], self._read_opening) if self.may_lack else None
+
+    def _read_opening(self, reduced: Sequence[int]) -> None:
+        self.averages_late = bool(reduced[0])
+        self._has_seen_skip |= self.averages_late
 
     def begin_body(self, number: int) -> None:
         """Seed the code that precedes the loader in the body of `manager.steps`, such as an evaluation."""

@@ -109,7 +109,7 @@ class TrainingStep:
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._previous_weight: float | None = None
         self._size_check = SizeCheck(quorums)
-        quorums.features.add(self._size_check)
+        quorums.features.add(self._size_check, self.passes.planned)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self.wait_for_salvage = self._salvager.wait_idle

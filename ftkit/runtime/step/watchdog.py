@@ -21,6 +21,7 @@ from ftkit.keeper.stacks import own_stacks
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.hangups import Hangups
 from ftkit.runtime.step.partitions import Partitions
+from ftkit.runtime.step.planned import SKIPS_BACKWARD
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -195,6 +196,8 @@ class Watchdog:
             parted = reductions.is_stuck(PARTED_S) and votes.is_missed(reductions.num_started)
         if not parted:
             return None
+        if self._step.passes.planned.note_skip():
+            return SKIPS_BACKWARD
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
