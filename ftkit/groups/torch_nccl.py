@@ -25,7 +25,7 @@ import math
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -35,6 +35,7 @@ import torch.distributed as dist
 from ftkit.errors import ConfigError
 from ftkit.groups import libnccl
 from ftkit.groups.sockets import leak
+from transport.torch_inside import has_communicator
 
 OLDEST = "2.10"
 """The oldest torch release in which non-blocking NCCL communicators do not hang at random."""
@@ -175,6 +176,11 @@ def initialize(backend: Any, device: torch.device) -> None:
     if _newer_class() is not None:
         backend.options.lazy_init = False  # The constructor would have blocked while it held `_making`.
     backend.eager_connect_single_device(device)
+    if not has_communicator(backend):
+        # torch 2.11 has only begun the initialization, and `formed` would wait for its end with the GIL held.
+        # An all-reduce waits without the GIL. It then refuses this dtype, before it has called NCCL.
+        with suppress(TypeError):
+            backend.allreduce([torch.empty(0, dtype=torch.int16, device=device)])
 
 
 def why_no_handle() -> str | None:

@@ -98,6 +98,30 @@ def test_an_abort_frees_the_device_of_a_collective_that_waits(run: Any) -> None:
     assert all(run(one_stays_away))
 
 
+def longest_pause_of_python(place: Place, _: object, store: str) -> float:
+    """Return the longest time for which this thread could not run while a communicator was initialized."""
+    os.environ["EMULATED_NCCL_INIT_MS"] = "6000"
+    longest = 0.0
+    with nccl.ProcessGroupNCCL(timeout_s=30, device="cuda") as group, ThreadPoolExecutor(1) as pool:
+        forming = pool.submit(group.configure, store, "slow", place.group, 2, timeout_s=30)
+        while not forming.done():
+            before = time.monotonic()
+            time.sleep(0.01)
+            longest = max(longest, time.monotonic() - before)
+        forming.result()
+    return longest
+
+
+@emulated
+def test_other_threads_run_while_a_communicator_is_initialized(tmp_path: Path) -> None:
+    """If a joiner dies meanwhile, the initialization lasts for minutes, and the survivors must train on."""
+    with (
+        closing(World(tmp_path, "", groups=2, ranks=1, device="cuda")) as world,
+        closing(RendezvousStore()) as store,
+    ):
+        assert max(world.run(longest_pause_of_python, store.address)) < 3
+
+
 def many_steps(member: Member) -> None:
     before = torch.cuda.memory_allocated()
     for step in range(50):
