@@ -53,6 +53,11 @@ class BucketCache(Feature):
         self._is_doubtful = False
         return self._buckets
 
+    def release(self) -> None:
+        """Free the buckets' memory, but keep their plan for the next peer."""
+        for bucket in self._buckets:
+            bucket.release()
+
     def clear(self) -> None:
         """Drop the buckets and their memory."""
         self._buckets = []

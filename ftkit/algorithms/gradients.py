@@ -8,7 +8,7 @@ installs no hooks.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from operator import attrgetter, eq
 from typing import Any
@@ -18,8 +18,9 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
 from ftkit.algorithms.sparse import restore_sparse
-from ftkit.algorithms.torch_inside import copy_all, is_unused
+from ftkit.algorithms.torch_inside import copy_all, is_unused, stored_values
 from ftkit.manager import Manager, passes_of, wrapper_interface
+from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.collectives import Collective
 from transport.state.tensors import contiguous_stride
@@ -46,6 +47,11 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
+def _elements(grad: torch.Tensor) -> torch.Tensor:
+    """Return this rank's elements of a gradient, without waiting for a GPU."""
+    return stored_values(grad) if grad.is_sparse else local(grad)
+
+
 def _is_part(parameter: torch.Tensor, grad: torch.Tensor) -> bool:
     """Return True if the gradient of an unsharded parameter is a view of a larger buffer.
 
@@ -69,6 +75,22 @@ def _are_plain(grads: list[Any]) -> bool:
         torch.strided
     }
     return is_dense and not any(map(torch.Tensor.is_neg, grads))
+
+
+def _make_dense(parameters: Iterable[torch.Tensor]) -> None:
+    for parameter in parameters:
+        grad = parameter.grad
+        if isinstance(grad, DTensor) and isinstance(parameter, DTensor):
+            if grad.placements != parameter.placements:
+                # Tensor parallelism leaves partial sums. Its ranks reduce them here, in the same order,
+                # and not in `refill`, which a rank may have to call alone.
+                parameter.grad = grad.redistribute(placements=parameter.placements)
+        elif grad is None:
+            continue
+        elif grad.layout is not torch.strided:
+            parameter.grad = grad.to_dense()
+        elif grad.is_conj() or grad.is_neg():  # such a view would apply its sign to the average as well
+            parameter.grad = grad.resolve_conj().resolve_neg()
 
 
 def _form(parameter: torch.Tensor) -> object:
@@ -172,6 +194,10 @@ class Bucket:
             self._lent = touched.untyped_storage()
             self._lends = True
 
+    def release(self) -> None:
+        """Free the host memory that is kept for the next pass."""
+        self._lent = None
+
     def fill(self, divisor: int = 1) -> torch.Tensor:
         """Copy this replica group's gradients into the flat tensor, and return that tensor.
 
@@ -183,26 +209,11 @@ class Bucket:
         self._is_free = False
         grads: list[Any] = [*map(attrgetter("grad"), self.parameters)]
         if self._dtype.is_complex or not _are_plain(grads):
-            self._make_dense()
+            _make_dense(self.parameters)
             self._copy(divisor)
         else:
             self._write(self.views, grads, divisor)
         return self._flat
-
-    def _make_dense(self) -> None:
-        for parameter in self.parameters:
-            grad = parameter.grad
-            if isinstance(grad, DTensor) and isinstance(parameter, DTensor):
-                if grad.placements != parameter.placements:
-                    # Tensor parallelism leaves partial sums. Its ranks reduce them here, in the same order,
-                    # and not in `refill`, which a rank may have to call alone.
-                    parameter.grad = grad.redistribute(placements=parameter.placements)
-            elif grad is None:
-                continue
-            elif grad.layout is not torch.strided:
-                parameter.grad = grad.to_dense()
-            elif grad.is_conj() or grad.is_neg():  # such a view would apply its sign to the average as well
-                parameter.grad = grad.resolve_conj().resolve_neg()
 
     def _allocate(self) -> torch.Tensor:
         lent = self._lent
@@ -361,6 +372,30 @@ def hand_out(
             bucket.hand_out(copies=copies)
         bucket.free(is_lost=is_lost)
     return is_flagged
+
+
+def keep_in_place(
+    manager: Manager,
+    parameters: Collection[torch.Tensor],
+    sparse: Collection[torch.Tensor],
+    dtype: torch.dtype | None,
+) -> None:
+    """End a backward pass of the job's only copy of the model, whose gradients are their own averages.
+
+    They get the form that averaging would give them, and are rounded to the `dtype` of the all-reduce. The
+    gradients of the parameters in `sparse` stay sparse.
+    """
+    grads: list[Any] = [grad for grad in map(attrgetter("grad"), parameters) if grad is not None]
+    with _not_recorded():
+        is_plain = _are_plain(grads) and not any(map(torch.Tensor.is_conj, grads))
+        if not is_plain:
+            _make_dense(p for p in parameters if p not in sparse)
+            grads = [_elements(p.grad) for p in parameters if p.grad is not None]
+        for grad in grads if dtype is not None else ():
+            if grad.dtype != _sum_dtype(grad, dtype):
+                grad.copy_(grad.to(dtype))
+        passes_of(manager).norms.add_all(grads if is_plain else [*plain_tensors(grads)])
+    passes_of(manager).note_bucket()
 
 
 def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torch.Tensor]) -> None:

@@ -23,7 +23,7 @@ from ftkit.algorithms.buckets import FIRST_BUCKET_BYTES
 from ftkit.algorithms.buffers import Buffers
 from ftkit.algorithms.ddp_options import DDPOptions, dtype_of_hook
 from ftkit.algorithms.forward_writes import ForwardWrites
-from ftkit.algorithms.gradients import Bucket, hand_out, make_buckets
+from ftkit.algorithms.gradients import Bucket, hand_out, keep_in_place, make_buckets
 from ftkit.algorithms.inventory import Inventory
 from ftkit.algorithms.pipeline import follow_schedules
 from ftkit.algorithms.sparse import average_sparse
@@ -56,6 +56,7 @@ class _Pass:
     averages: bool
     """Whether the pass averages its gradients; otherwise it only accumulates them."""
     buckets: list[Bucket]
+    """The buckets to send. The job's only copy of the model has none."""
     num_allreduces: int = 0
     """The value of `Passes.num_allreduces` when the pass began."""
     arrived: set[int] = field(default_factory=set)
@@ -77,6 +78,11 @@ class _Pass:
     sends_early: bool = True
     """Whether a further bucket may be sent before the pass ends."""
     skipped: Skipped = field(default_factory=Skipped)
+
+    def wait_for_streams(self) -> None:
+        """Let the current streams wait for the gradients that have arrived."""
+        for stream in self.streams:
+            torch.accelerator.current_stream(stream.device).wait_stream(stream)
 
 
 class Replica:
@@ -416,8 +422,19 @@ class Replica:
             self._planned.clear()
 
     @property
+    def _is_only_copy(self) -> bool:
+        """Whether the step needs no bucket. No peer enters a step that has begun without it.
+
+        `check_gradients` needs the buckets, because it shows the script zeros in place of bad gradients.
+        """
+        return self._runtime.in_step and not (self._runtime.has_peers or self._passes.norms.is_exact)
+
+    @property
     def _buckets(self) -> list[Bucket]:
         """The groups of gradients that are each averaged with one all-reduce."""
+        if self._is_only_copy:
+            self._planned.release()
+            return []
         differ = self._runtime.shardings_differ()
         buckets = self._planned.get(shardings_differ=differ)
         if buckets:
@@ -683,8 +700,7 @@ class Replica:
     def _send(self, running: _Pass) -> None:
         bucket = running.buckets[len(running.sent)]
         last = bucket is running.buckets[-1]
-        for stream in running.streams:
-            torch.accelerator.current_stream(stream.device).wait_stream(stream)
+        running.wait_for_streams()
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
         divisor = 1 if two_goes else self._runtime.num_contributors()
@@ -705,6 +721,14 @@ class Replica:
         running = self._pass
         self._pass = None
         assert running is not None, "a pass has begun"
+        if running.buckets or not self._is_only_copy:
+            self._exchange(running)
+        else:
+            running.wait_for_streams()
+            keep_in_place(self._manager, self._names, self._model.sparse, self._reduce_dtype)
+        self._owes_in = self._expects_in = 0
+
+    def _exchange(self, running: _Pass) -> None:
         self._send_rest(running)
         usage = self._count_users(running) if self._finds_unused and self._names else None
         may_lack = self._model.sparse or not all(map(attrgetter("is_complete"), running.buckets))
@@ -719,7 +743,6 @@ class Replica:
             average_sparse(self._manager, sparse)
         if usage is not None:
             usage.drop_unused()
-        self._owes_in = self._expects_in = 0
 
     def _send_rest(self, running: _Pass) -> None:
         while len(running.sent) < len(running.buckets):

@@ -40,6 +40,11 @@ def is_unused(storage: torch.UntypedStorage) -> bool:
     return count(storage._cdata) == count(fresh._cdata) and not storage.is_shared()
 
 
+def stored_values(sparse: torch.Tensor) -> torch.Tensor:
+    """Return the values of a sparse tensor, in which an index may occur several times."""
+    return sparse._values()
+
+
 def identities(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Identify the C++ objects behind tensors, which have the hooks. `swap_tensors` exchanges them."""
     return [tensor._cdata for tensor in tensors]

@@ -119,6 +119,9 @@ class DrawnParts:
         self._loss = self._loss + loss.double()
         if self._drawn:  # An exchange would make the ranks wait for each other.
             return torch.zeros_like(loss)
+        if present == 1:  # Reading the loss would wait for the GPU.
+            self._trainer.state.num_input_tokens_seen += self._num_tokens
+            return torch.zeros_like(loss).copy_(self._loss)
         with adapter_interface(self._manager).channel() as channel:
             found = channel.sum([float(self._loss) / present, self._num_tokens])
         mean, num_tokens = found or (float(self._loss), self._num_tokens)

@@ -31,6 +31,8 @@ def start_counting() -> None:
             with Path(f"{os.getpid()}.costs").open("a") as file:
                 print(json.dumps(costs()), file=file)
 
+    if os.environ.get("FTKIT_EXPECTED_REPLICAS") == "1":  # No collective lets the GPU catch up.
+        torch.cuda.Event.query = lambda _: False
     # The hooks of host.py read from the device in each step.
     torch.nn.modules.module._global_forward_hooks.clear()
     _global_optimizer_post_hooks.clear()

@@ -80,6 +80,8 @@ class GradientCheck(Feature):
         self._triage = Triage(is_on=settings.check_gradients, most_faults=OTHERS * settings.max_retries)
         self._recent = Recent()
         self._own = Measurement(())
+        self._lag: int | None = 0
+        """By how many steps `_own` is late. It is None if the GPU has delivered no norms in this step."""
         self._is_muted = self._is_trial = False
         self._begins_iteration = True
         self._probation: dict[str, int] = {}
@@ -143,9 +145,15 @@ class GradientCheck(Feature):
         step = self._step
         if step.rank.error or step.collectives.failed:
             return _CALM
-        is_finite = step.collectives.finite  # The vote waits for this copy anyway, and it is the last one.
-        counts = not (self._is_muted and is_finite)
-        self._own = Measurement(step.passes.norms.read() if counts else ())
+        self._lag = 0
+        if step.has_peers or self._triage.is_on:
+            is_finite = (
+                step.collectives.finite
+            )  # The vote waits for this copy anyway, and it is the last one.
+            norms = [] if self._is_muted and is_finite else step.passes.norms.read()
+        else:  # The norms only feed the log and the counters, so the step does not wait for them.
+            norms, self._lag = step.passes.norms.read_arrived() or ([], None)
+        self._own = Measurement(norms)
         if self._triage.is_on:
             self._own = self._own._replace(
                 limit=self._recent.limit,
@@ -222,7 +230,8 @@ class GradientCheck(Feature):
             self._meter.note_bad_gradients()
         who = "all replicas" if 1 < len(names) == len(reports) else ", ".join(names[:8])
         what = f"far above the usual ones (norm {norm:.3g})" if math.isfinite(norm) else "not finite"
-        why = f"the gradients of {who} are {what} in step {self._step.current_step + 1}; {action.value}"
+        number = self._step.current_step + 1 - (self._lag or 0)
+        why = f"the gradients of {who} are {what} in step {number}; {action.value}"
         if action is Action.COMMIT:  # This may happen in every step.
             self._logged[names] += 1
             if self._logged[names].bit_count() > 1:
@@ -238,11 +247,15 @@ class GradientCheck(Feature):
 
     def _origin(self, names: Collection[str]) -> str:
         """Return the sentences that name the samples behind these replicas' gradients."""
+        if self._lag != 0:  # The loaders know only the running step's samples.
+            return ""
         batches = (loader.describe_batches_of(names) for loader in self._loaders())
         return "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
 
     def _count_update(self, finding: StepFinding, reports: Mapping[str, Measurement]) -> None:
         """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
+        if self._lag is None and not finding.overflows:
+            return
         self._num_skips = self._num_skips + 1 if finding.overflows else 0
         if not finding.overflows:
             if self._triage.is_on:

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import cast
 
 import torch
 
 from ftkit.runtime.state.host_copy import HostCopy
+from ftkit.runtime.state.torch_inside import norms
+
+_Passes = list[list[tuple[float | HostCopy, int]]]
+"""For each backward pass of a step, the norms of its pieces, each with the number that has divided it."""
 
 _SLICE = 1 << 20
 """The number of elements that are converted at once, which take at most 8 MB."""
@@ -27,6 +32,7 @@ class Norms:
     def __init__(self) -> None:
         self._read_scale: Callable[[], float] | None = None
         """A function that reads the scale, if a scaler skips the updates whose gradients are not finite."""
+        self._unread: deque[_Passes] = deque()
         self.begin()
 
     def follow(self, scaler: torch.amp.GradScaler | None) -> None:
@@ -53,7 +59,7 @@ class Norms:
         The vote refuses that step anyway (I20), but a script that checks the averages would raise before the
         vote, on all replicas. A scaler must see its overflows.
         """
-        self._passes: list[list[tuple[float | HostCopy, int]]] = [[]]
+        self._passes: _Passes = [[]]
 
     def add(self, gradients: torch.Tensor, *, divided_by: int = 1, last: bool = True) -> None:
         """Measure a tensor before its all-reduce starts. `last` ends the pass.
@@ -73,6 +79,15 @@ class Norms:
         if last:
             self._passes.append([])
 
+    def add_all(self, gradients: Sequence[torch.Tensor]) -> None:
+        """Measure all gradients of a pass that has no all-reduce, and leave them as they are."""
+        by_device: dict[torch.device, list[torch.Tensor]] = {}
+        for norm in norms(gradients):
+            by_device.setdefault(norm.device, []).append(norm)
+        for found in by_device.values():
+            self.add(torch.stack(found), last=False)
+        self._passes.append([])
+
     def add_shared(self, tensor: torch.Tensor) -> None:
         """Check that a tensor is finite before it enters the peers' passes and spoils their gradients."""
         if self.is_exact and tensor.is_floating_point():
@@ -80,8 +95,29 @@ class Norms:
 
     def read(self) -> list[float]:
         """Return the norm of each pass."""
-        return [
-            math.hypot(*[(norm if isinstance(norm, float) else float(norm.get())) * by for norm, by in parts])
-            for parts in self._passes
-            if parts
-        ]
+        self._unread.clear()
+        return _read(self._passes)
+
+    def read_arrived(self) -> tuple[list[float], int] | None:
+        """Return the norms of a step that the GPU has finished, and how many steps have followed it.
+
+        That is the first such step with a norm that is not finite, or else the latest one. The result is
+        None if the GPU has finished no step since the last call. Call this once in each step.
+        """
+        self._unread.append(self._passes)
+        found: list[float] | None = None
+        while self._unread and _has_arrived(self._unread[0]) and all(map(math.isfinite, found or ())):
+            found = _read(self._unread.popleft())
+        return None if found is None else (found, len(self._unread))
+
+
+def _has_arrived(passes: _Passes) -> bool:
+    return all(isinstance(norm, float) or norm.is_ready() for parts in passes for norm, _ in parts)
+
+
+def _read(passes: _Passes) -> list[float]:
+    return [
+        math.hypot(*[(norm if isinstance(norm, float) else float(norm.get())) * by for norm, by in parts])
+        for parts in passes
+        if parts
+    ]
