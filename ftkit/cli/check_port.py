@@ -67,7 +67,7 @@ from ftkit.lab.port.compare import MIN_UPDATES
 from ftkit.lab.port.findings import Finding, Gravity
 from ftkit.lab.port.records import PortRun
 from ftkit.lab.port.runs import LOG, PortCheck
-from ftkit.launcher.gpus import need_gpus
+from ftkit.launcher.gpus import SHARING, need_gpus, share_one_gpu
 from ftkit.launcher.guardian import die_with_parent
 from ftkit.launcher.spec import command_line
 from ftkit.telemetry.logs import plain
@@ -132,6 +132,8 @@ def run(args: argparse.Namespace) -> int:
         file=sys.stderr if args.json else sys.stdout,
         flush=True,
     )
+    if share_one_gpu(child_environment(), args.groups * (args.nproc_per_group or 1)):
+        print(SHARING, file=sys.stderr)
     findings: list[Finding] = []
     # A default must not be passed on, because planned_batch=0 would contradict a script's planned_world_size.
     chosen = [name for name in _SETTINGS if getattr(args, name) is not None or is_set(name)]

@@ -6,7 +6,8 @@ resumed. At the end, all groups are killed and etcd is emptied, and the job resu
 
 The job uses the planned batch, so those faults must not change the model. To prove that, the demo trains the
 same steps again on one process without faults, and compares the weights. Both runs compute in float64, so
-that rounding cannot hide an error.
+that rounding cannot hide an error. On a machine with one GPU, the groups share that GPU. Otherwise, and with
+--shard or --local, they train on the CPU.
 
 The final report also shows how long each fault delayed training, whether all replicas have bit-identical
 states, and whether each sample was used exactly once. A chart shows steps per second and the loss, with the
@@ -30,6 +31,7 @@ from pathlib import Path
 import msgspec
 
 from ftkit.cli.flags import add_duration
+from ftkit.config import child_environment
 from ftkit.errors import ConfigError
 from ftkit.lab.demo.beside import compare_weights, train_in_step
 from ftkit.lab.demo.display import open_display
@@ -37,6 +39,7 @@ from ftkit.lab.demo.report import as_text, make_report
 from ftkit.lab.demo.show import ShownJob, stage
 from ftkit.lab.job import Setup, find_script
 from ftkit.lab.picture import num_steps
+from ftkit.launcher.gpus import SHARING, share_one_gpu
 
 EXAMPLES = """\
 examples:
@@ -103,12 +106,15 @@ def run(args: argparse.Namespace) -> int:
     script = args.script or find_script()
     # A copy of the script from an earlier release has only the shrinking batch.
     is_planned = not args.local and script.is_file() and _PLAN_FLAG.encode() in script.read_bytes()
-    setup = _setup(args, script, folder, is_planned=is_planned)
+    is_on_gpu = is_planned and not args.shard and _can_share_gpu(args.groups)
+    setup = _setup(args, script, folder, is_planned=is_planned, is_on_gpu=is_on_gpu)
     # With --json, standard output is reserved for the JSON object.
     display = open_display(sys.stderr if args.json else sys.stdout, begun)
     display.note(f"starting etcd and {args.groups} replica groups; logs are in {folder}", begun)
     if not (is_planned or args.local):
         display.note(f"{script} has no flag {_PLAN_FLAG}, so the weights will not be compared", begun)
+    if is_on_gpu:
+        display.note(SHARING, begun)
     job = ShownJob(setup, display)
     faults = stage(
         args.seed,
@@ -145,7 +151,20 @@ def run(args: argparse.Namespace) -> int:
     return 0 if report.ok else 1
 
 
-def _setup(args: argparse.Namespace, script: Path, folder: Path, *, is_planned: bool) -> Setup:
+def _can_share_gpu(groups: int) -> bool:
+    """Return whether this machine has one GPU, on which torch can run ftkit's NCCL groups."""
+    if not share_one_gpu(child_environment(), groups):
+        return False
+    import torch  # The import takes seconds.
+
+    from ftkit.groups.torch_nccl import OLDEST
+
+    return torch.cuda.is_available() and torch.__version__ >= OLDEST
+
+
+def _setup(
+    args: argparse.Namespace, script: Path, folder: Path, *, is_planned: bool, is_on_gpu: bool
+) -> Setup:
     """Return the configuration of the demo's training job.
 
     The model is large enough for the loss to fall during the demo.
@@ -163,6 +182,7 @@ def _setup(args: argparse.Namespace, script: Path, folder: Path, *, is_planned: 
             *(script, "--steps", 1_000_000, "--batch-size", _BATCH, *_model(args)),
             *("--step-time", _STEP_S, "--hash-every", 10, "--log-samples", "--log-jsonl", folder / "journal"),
             *(("--shard",) if args.shard else ()),
+            *(("--device", "cuda") if is_on_gpu else ()),
             *(("--sync-every", 10) if args.local else ()),
             *((_PLAN_FLAG, args.groups * ranks, "--float64", *_SMALLER) if is_planned else ()),
         ),

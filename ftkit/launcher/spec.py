@@ -14,7 +14,7 @@ from pathlib import Path
 
 from ftkit.config import REPLICA_INDEX
 from ftkit.errors import ConfigError
-from ftkit.launcher.gpus import need_gpus, visible_gpus
+from ftkit.launcher.gpus import as_another_host, need_gpus, share_one_gpu, visible_gpus
 from ftkit.launcher.rank_logs import RankLogs
 
 _OTHER_GROUP = (
@@ -245,7 +245,15 @@ def rank_environment(
         if count < spec.num_ranks <= len(devices):
             devices = [devices[place] for place in kept_ranks]
         env["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
+    if shares_gpu(spec, base):
+        env |= as_another_host(f"{spec.replica_ids()[index]}-{rank}")
     return env
+
+
+def shares_gpu(spec: LaunchSpec, base: Mapping[str, str]) -> bool:
+    """Return whether all ranks of a launch share the only GPU. On a cluster's node, that is a mistake."""
+    is_divided = spec.is_scheduled or spec.devices_per_group
+    return not is_divided and share_one_gpu(base, spec.num_groups * spec.num_ranks)
 
 
 def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]:

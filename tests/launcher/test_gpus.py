@@ -1,11 +1,14 @@
 """The GPUs are counted before they are handed out."""
 
+import os
+
 import pytest
 
 from ftkit.cli.main import main
 from ftkit.lab.port.records import RunPlan
 from ftkit.lab.port.runs import PortCheck
 from ftkit.launcher.gpus import visible_gpus
+from ftkit.launcher.spec import LaunchSpec, rank_environment
 
 
 @pytest.fixture
@@ -24,6 +27,31 @@ def one_gpu(tmp_path, monkeypatch):
 def test_more_groups_than_gpus_are_refused_before_anything_starts(one_gpu, tmp_path, capsys, command):
     assert main([command, "--groups", "2", "--devices-per-group", "1", "--", str(tmp_path / "train.py")]) == 2
     assert "need 2 GPUs, but only 1" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "num_hosts"),
+    [
+        ({}, {}, 3),
+        ({}, {"nproc": 2}, 6),
+        ({"CUDA_VISIBLE_DEVICES": "5"}, {}, 3),
+        ({"CUDA_VISIBLE_DEVICES": "0,1"}, {}, 0),
+        ({"CUDA_VISIBLE_DEVICES": ""}, {}, 0),
+        ({"CUDA_VISIBLE_DEVICES": "-1"}, {}, 0),
+        ({}, {"is_scheduled": True}, 0),
+    ],
+)
+def test_only_a_launch_with_one_gpu_lets_its_ranks_pose_as_hosts(one_gpu, variables, options, num_hosts):
+    """NCCL would otherwise refuse them. With several GPUs, the sharing would only hide a missing flag."""
+    spec = LaunchSpec(argv=("train.py",), num_groups=3, **options)
+    ranks = range(spec.num_ranks)
+    base = {"PATH": os.environ["PATH"], **variables}
+    hosts = {
+        rank_environment(spec, base, index=index, rank=rank, port=1, kept_ranks=ranks).get("NCCL_HOSTID")
+        for index in range(3)
+        for rank in ranks
+    }
+    assert len(hosts - {None}) == num_hosts
 
 
 def test_the_variable_overrides_the_driver_and_a_machine_may_have_no_driver(one_gpu, tmp_path):

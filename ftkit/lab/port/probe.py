@@ -50,6 +50,7 @@ from ftkit.lab.port.records import (
     Update,
     checkpoint_of,
 )
+from ftkit.lab.port.sharing import pose_as_node
 from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
 from ftkit.lab.port.variables import LIBRARY, all_objects, is_called_from
@@ -364,6 +365,8 @@ def main() -> None:
     plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=RunPlan)
     environ = child_environment()
     process = int(environ.get(REPLICA_INDEX, 0)) * plan.ranks + int(environ.get("RANK", 0))
+    if plan.shared_gpus:
+        pose_as_node(plan, process)
     log = folder / f"{process}-{os.getpid()}.jsonl"
     log.touch()
     threading.Thread(target=_exit_on_request, args=(folder, os.getppid()), daemon=True).start()

@@ -74,6 +74,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The number of processes per replica."""
     shares_devices: bool = True
     """Whether the replicas see the same GPUs, which NCCL does not allow."""
+    shared_gpus: list[str] = []
+    """The GPUs that the processes of the reference share, because they are too few."""
+    uses_lightning: bool = False
     has_reference: bool = False
     is_strict: bool = True
     """Whether torch must use deterministic kernels. Otherwise it keeps some others, as in attention."""

@@ -153,13 +153,6 @@ class PortCheck:
     def _with_reference(self, base: PortRun) -> Iterator[Result]:
         """Yield the result of the unported script."""
         updates = [*base.updates.values()]
-        needed = self.groups * base.plan.ranks
-        count = len(visible_gpus(child_environment()))
-        if updates[0].is_on_gpu and 0 < count < needed:
-            error = f"it needs {needed} GPUs, one for each process, but has {count}; check on the CPU"
-            run = PortRun(plan=replace(base.plan, kind=RunKind.REFERENCE), error=error)
-            yield run, judge(base, run)
-            return
         seeds: dict[int, dict[int, int]] = {}
         reseeds = any(update.index and update.seed is not None for update in updates)
         for update in updates:
@@ -168,6 +161,9 @@ class PortCheck:
         # The reference needs no help with a seed that is common to all processes.
         seeds = {index: own for index, own in seeds.items() if len(set(own.values())) > 1}
         plan = replace(base.plan, kind=RunKind.REFERENCE, seeds=seeds)
+        gpus = visible_gpus(child_environment())
+        if updates[0].is_on_gpu and len(gpus) < self.groups * plan.ranks:
+            plan = replace(plan, shared_gpus=gpus, uses_lightning="lightning" in updates[0].framework)
         # Otherwise Accelerate runs each process alone on the CPU.
         variables = {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"}
         yield from self._judged(base, self._run(plan, variables))
