@@ -23,6 +23,7 @@
 #   make quick-with    run the tests of `make quick` with TORCH=2.15.0 and no other pin
 #   make oldest        run those tests with the lower bounds of the dependencies; needs PYTHON=python3.10
 #   make newest        run the check with the newest release of every dependency
+#   make gpu           run the GPU tests on this machine's GPU for eight minutes; installs nothing, and uses PYTHON without .venv
 #   make emulated      run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
 #
 # Everything:
@@ -54,7 +55,7 @@ RESUME  = --results=build/results/$@.jsonl --resume
 # Without cached bytecode, each new process would compile torch again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak soak-planned soak-shrinking generated benchmarks oldest newest emulated tiers release clean
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak soak-planned soak-shrinking generated benchmarks oldest newest gpu emulated tiers release clean
 
 help:
 	@sed -n '3,/^$$/s/^# \{0,1\}//p' Makefile
@@ -185,6 +186,9 @@ newest:
 venv-with:
 	@mkdir -p build && echo 'torch===$(TORCH)' >build/torch.txt
 	@$(MAKE) venv VENV=.venv-$(TORCH) PINS=build/torch.txt
+
+gpu:
+	@$(if $(wildcard $(STAMP)),$(BIN)/python,$(PYTHON)) -m tests.gpu.run $(ARGS)
 
 emulated: venv-with
 	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(RESUME) $(ARGS)

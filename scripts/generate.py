@@ -101,8 +101,8 @@ def main() -> int:
         for spec in specs.values():
             print(f"# {spec}\n{render.port(spec)}\n{render.original(spec)}")
         return 0
-    if any(spec.device == "cuda" for spec in specs.values()) and len(gpus()) < 2:
-        parser.error("these scripts need two GPUs; tests/emulator/run.py emulates them")
+    if any(spec.device == "cuda" for spec in specs.values()) and not gpus():
+        parser.error("these scripts need a GPU; tests/emulator/run.py emulates one")
     with (
         tempfile.TemporaryDirectory() as data,
         EtcdServer(data_dir=Path(data, "etcd"), before_exec=die_with_parent()) as etcd,
@@ -158,10 +158,6 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
             count(spec, verdicts[spec])
             return
         if begun > deadline:
-            return
-        if spec.device == "cuda" and spec.world > len(gpus()):
-            counts["skipped"] += 1
-            print(f"{name} skipped: it needs {spec.world} GPUs", flush=True)
             return
         verdict, folder = run(spec, name)
         verdicts[spec] = verdict

@@ -112,6 +112,7 @@ class Results:
         self._running: dict[str, str] = {}
         self._outcomes: Counter[str] = Counter()
         self._reasons: dict[str, str] = {}
+        self._failures: dict[str, str] = {}
         self._settled: dict[str, str] = {}
         self._left_out: list[str] = []
         if self._is_worker:
@@ -170,6 +171,8 @@ class Results:
         outcome = max(self._running.pop(report.nodeid, "passed"), report.outcome, key=_OUTCOMES.index)
         if report.skipped:
             self._reasons[report.nodeid] = _reason_for_skip(report)
+        elif report.failed:  # pytest prints failures only at the end, which a run may not reach.
+            self._failures[report.nodeid] = self._failures.get(report.nodeid, "") + report.longreprtext
         if report.when in ("setup", "call"):
             self._running[report.nodeid] = outcome
             return
@@ -178,6 +181,8 @@ class Results:
         record = {"test": report.nodeid, "outcome": outcome, **times, "code": self._code}
         if outcome == "skipped":
             record["reason"] = self._reasons.pop(report.nodeid)
+        elif outcome == "failed":
+            record["failure"] = self._failures.pop(report.nodeid)
         with self._path.open("a") as file:
             file.write(json.dumps(record) + "\n")
 

@@ -1,5 +1,6 @@
 """Run the manual's complete scripts and the examples on GPUs, with the edits that a user would make."""
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -8,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.generated.job import gpus
+from tests.generated.job import placement
 from tests.support import readme
 
 pytestmark = pytest.mark.timeout(900)
@@ -25,7 +26,8 @@ EDITS = {
     "docs/lightning.md": {},
     "docs/sharding.md": {
         r'dist.init_process_group\("gloo"\)': "import os\n"
-        'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))\ndist.init_process_group("nccl")',
+        'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())\n'
+        'dist.init_process_group("nccl")',
         '"cpu"': '"cuda"',
         r"steps\(1000\)": "steps(5)",
     },
@@ -38,6 +40,8 @@ EDITS = {
     "examples/forecasting.py": {'"cpu"': '"cuda"', "max_epochs=3": "max_epochs=1"},
 }
 """The patterns and replacements that move each script to its GPU, and that shorten it."""
+NEEDS = {"examples/ignite.py": ["ignite"], "examples/forecasting.py": ["pytorch_forecasting"]}
+"""The packages that a machine for `make gpu` may lack."""
 ENDING = """
 import torch
 print("allocations:", torch.cuda.memory_stats()["allocation.all.allocated"])
@@ -60,14 +64,17 @@ def edited(name):
     return source
 
 
+def need(*packages):
+    if missing := [name for name in packages if not importlib.util.find_spec(name)]:
+        pytest.skip(f"needs {', '.join(missing)}")
+
+
 def train(source, folder, ranks=1):
-    if len(gpus()) < 2 * ranks:
-        pytest.skip(f"needs {2 * ranks} GPUs")
     (folder / "train.py").write_text(source + ENDING, encoding="utf-8")
-    flags = f"--groups 2 --nproc-per-group {ranks} --devices-per-group {ranks} --max-restarts 0"
-    words = [sys.executable, "-m", "ftkit.cli.main", "launch", *flags.split(), "--", "train.py"]
+    flags, visible = placement(2, ranks)
+    words = [sys.executable, "-m", "ftkit.cli.main", "launch", *flags, "--max-restarts=0", "--", "train.py"]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("FTKIT_", "ETCDCTL_"))}
-    env |= {"CUDA_VISIBLE_DEVICES": ",".join(gpus()), "HF_HUB_OFFLINE": "1"}
+    env |= visible | {"HF_HUB_OFFLINE": "1"}
     ran = subprocess.run(words, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=800)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert len(re.findall(r"allocations: \d{3}", ran.stdout)) == 2 * ranks, "each rank must train on its GPU"
@@ -84,6 +91,7 @@ def test_the_edits_still_fit_the_script(name):
 @pytest.mark.usefixtures("fork_server")
 @pytest.mark.parametrize("name", EDITS)
 def test_a_script_trains_on_two_replicas(name, tmp_path):
+    need(*NEEDS.get(name, ()))
     train(edited(name), tmp_path, ranks=2 if "sharding" in name else 1)
 
 
@@ -113,6 +121,7 @@ with ftkit.Manager() as manager:
 @pytest.mark.extended
 @pytest.mark.usefixtures("fork_server")
 def test_the_recipe_for_lanes_trains_with_its_workers(tmp_path):
+    need("datasets")
     import pyarrow.parquet
 
     files = [f"{number}.parquet" for number in range(4)]

@@ -14,7 +14,7 @@ FTKIT = Path(__file__).resolve().parent.parent / "ftkit"
 ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
 
 ALLOWED = {
-    *("_asdict", "_fields", "_replace"),  # named tuples
+    *("_asdict", "_fields", "_make", "_replace"),  # named tuples
     *(
         "_ArgumentGroup",
         "_actions",

@@ -10,9 +10,9 @@ from itertools import pairwise
 import pytest
 import torch
 
-from tests.generated.job import IMPORTS, gpus
+from tests.generated.job import IMPORTS, placement
 from tests.runtime import warm
-from tests.support import readme
+from tests.support import compiling, readme
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -109,8 +109,9 @@ def train(front, device, backend, folder, *, kills):
     env |= {"HF_HUB_OFFLINE": "1", "TORCHINDUCTOR_COMPILE_THREADS": "1"}
     loaded = IMPORTS[front]
     if device == "cuda":
-        flags.append("--devices-per-group=1")
-        env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus())
+        more, visible = placement(2)
+        flags += more
+        env |= visible
         loaded = ("tests.generated.before_cuda", *loaded)
     words = [sys.executable, "-m", "ftkit.cli.main", "launch", *flags, "--", "train.py"]
     with warm.forking(loaded):
@@ -125,8 +126,8 @@ def cases():
         mark = pytest.mark.slow if front == "plain" else pytest.mark.extended
         yield pytest.param(front, "cpu", "aot_eager", marks=mark)
     yield pytest.param("plain", "cpu", "inductor", marks=pytest.mark.extended)
-    for front in FRONTS:  # The emulator cannot run the kernels of the default backend.
-        yield pytest.param(front, "cuda", "aot_eager", marks=[pytest.mark.gpu, pytest.mark.extended])
+    for front in FRONTS:
+        yield pytest.param(front, "cuda", compiling.BACKEND, marks=[pytest.mark.gpu, pytest.mark.extended])
 
 
 @pytest.mark.parametrize("front", FRONTS)
@@ -137,8 +138,6 @@ def test_the_scripts_still_fit_the_readme(front):
 @pytest.mark.parametrize(("front", "device", "backend"), [*cases()])
 def test_a_kill_changes_no_weight_and_compiles_nothing_again(front, device, backend, tmp_path):
     """A compilation in an absence would stop the survivors for minutes."""
-    if device == "cuda" and len(gpus()) < 2:
-        pytest.skip("needs two GPUs")
     (calm, _), (expected, _) = train(front, device, backend, tmp_path / "undisturbed", kills=False)
     commits, weights = train(front, device, backend, tmp_path / "killed", kills=True)
     assert sorted(sorted({step["members"] for step in steps}) for steps in commits) == [[1, 2], [2], [2]]

@@ -1,4 +1,4 @@
-"""The README's script and command work on a node with GPUs, and replicas that share one are refused."""
+"""The README's script and command work on a node with GPUs, and replicas on the same one are refused."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import torch
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.runtime.gpu_claim import claim_gpu
+from tests.generated.job import gpus
 from tests.support import readme
 from tests.support.nodes import SNAPSHOTS, check_weights, node, resumes, trains
 
@@ -41,10 +42,9 @@ def launch(start, folder, etcd_url, job, *flags):
 
 @pytest.mark.gpu
 def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeypatch):
-    if "EMULATED_NETWORK" in os.environ:  # The emulator has as many GPUs as this variable lists.
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
-    elif torch.cuda.device_count() < 3:
+    if len(gpus()) < 3:
         pytest.skip("needs three GPUs")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(gpus()))
     run = launch(
         start,
         tmp_path,
@@ -60,7 +60,11 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
 
 
 @pytest.mark.gpu
-def test_replicas_on_one_gpu_get_a_final_error_that_names_the_flag(start, tmp_path, etcd_url, job):
+def test_replicas_on_one_of_several_gpus_get_a_final_error_that_names_the_flag(
+    start, tmp_path, etcd_url, job
+):
+    if torch.cuda.device_count() < 2:
+        pytest.skip("needs two GPUs")
     run = launch(start, tmp_path, etcd_url, job, "--join-timeout", 30)
     assert run.wait(300) == 2, run.text
     assert "--devices-per-group" in run.text
@@ -74,7 +78,7 @@ def test_a_group_on_gpus_restarts_from_a_snapshot_that_only_one_host_still_has(n
     script = script.replace("+ rank))", "+ rank)).cuda()")  # Large tensors are copied beside the step.
 
     def host(rank):
-        return {"CUDA_VISIBLE_DEVICES": str(rank), "NCCL_HOSTID": f"host-{rank}"}
+        return {"CUDA_VISIBLE_DEVICES": gpus()[rank % len(gpus())], "NCCL_HOSTID": f"host-{rank}"}
 
     flags = ("--max-restarts", 5, "--lease-ttl", 30, "--snapshot-dir")
     nodes = [node(script, rank, *flags, f"host-{rank}", **host(rank)) for rank in (0, 1)]

@@ -68,7 +68,7 @@ int finish_wait(const Progress& progress) {
 // A context takes hundreds of megabytes from the rank that trains there.
 void need_context() {
   if (contexts.fetch_or(1ul << current_device) >> current_device & 1) return;
-  if (int own = setting("LOCAL_RANK", current_device); own != current_device)
+  if (int own = setting("LOCAL_RANK", current_device) % num_devices(); own != current_device)
     report("context", "it trains on GPU " + to_string(own) + ", and creates a context on GPU " + to_string(current_device) + ".");
 }
 

@@ -47,7 +47,7 @@ is killed later. Under pytest, the test during which that happened reports an er
   abort-beside  no other thread launches, initializes or destroys on a device during an abort
   poll          two threads do not poll a communicator at the moment when its call completes
   stuck         an initialization, abort or destruction does not wait indefinitely for another communicator
-  context       a process with LOCAL_RANK creates a CUDA context only on that GPU
+  context       a process with LOCAL_RANK creates a CUDA context only on that GPU, modulo the number of GPUs
   capture       no thread allocates, queries or synchronizes while the capture of a graph forbids it
   fork          a process that was forked after CUDA's initialization does not call CUDA; the call fails too
   race          two streams use the same memory only in an order that an event or a wait of the host

@@ -1,7 +1,7 @@
 """Pair the GPU with every feature, in scripts that each suffer a kill and a total loss.
 
 The features with code of their own for GPUs are also paired with each front end. Only the scripts for the
-layouts have four ranks, so two GPUs suffice for all other pairs.
+layouts have four ranks. Ranks share a GPU if the machine has too few.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from itertools import product
 
 from tests.generated import pairs
 from tests.generated.features import DIMENSIONS, ONE_GROUP, name_of, spec_of, timed
-from tests.generated.job import gpus
 from tests.generated.judge import Verdict
 from tests.generated.pairs import Pair, pairs_of
 from tests.generated.spec import FRONTS, Fault, Spec
@@ -67,23 +66,16 @@ def covered_by(spec: Spec, verdict: Verdict) -> set[Pair]:
     return pairs_of(row | options | _FIXED) if row else set()
 
 
-def _uncovered(verdicts: dict[Spec, Verdict]) -> list[Pair]:
+def missing(verdicts: dict[Spec, Verdict]) -> list[Pair]:
+    """Return the pairs that these verdicts do not cover."""
     done = set().union(*(covered_by(*item) for item in verdicts.items()))
     return [pair for pair in PAIRS if pair not in done]
 
 
-def missing(verdicts: dict[Spec, Verdict]) -> list[Pair]:
-    """Return the pairs that this machine can run, but that these verdicts do not cover."""
-    return [pair for pair in _uncovered(verdicts) if len(gpus()) >= 4 or not needs_four(pair)]
-
-
 def report(verdicts: dict[Spec, Verdict]) -> list[str]:
     """Return the lines that name each pair which has not equalled plain torch, and the total."""
-    left = _uncovered(verdicts)
+    left = missing(verdicts)
     return [
-        *(
-            f"NOT COVERED: {' + '.join(map(name_of, pair))}{' (four GPUs)' * needs_four(pair)}"
-            for pair in left
-        ),
+        *(f"NOT COVERED: {' + '.join(map(name_of, pair))}" for pair in left),
         f"{len(PAIRS) - len(left)} of {len(PAIRS)} pairs equal plain torch through a kill and a total loss.",
     ]

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from ftkit.core.notice import EXIT_S
 from ftkit.etcd.ports import free_port
+from ftkit.launcher.gpus import as_another_host, as_node_with_one_gpu
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated.explained import explains_exit
 from tests.generated.spec import JOINS, Spec
@@ -53,13 +54,21 @@ _starting = threading.Lock()
 
 @cache
 def gpus() -> list[str]:
-    """Return the names of this machine's GPUs. The emulator has as many as a job needs."""
-    if "EMULATED_NETWORK" in os.environ:
+    """Return the names of this machine's GPUs. An emulator with several has as many as a job needs."""
+    if "EMULATED_NETWORK" in os.environ and "," in os.environ["CUDA_VISIBLE_DEVICES"]:
         return [*map(str, range(8))]
     import torch  # The import takes seconds.
 
     count = torch.cuda.device_count()
     return os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")[:count]
+
+
+def placement(groups: int, ranks: int = 1) -> tuple[list[str], dict[str, str]]:
+    """Return the flags and variables of a launch whose ranks have their own GPUs, or else share the first."""
+    flags = [f"--groups={groups}", f"--nproc-per-group={ranks}"]
+    if len(gpus()) < groups * ranks:
+        return flags, {"CUDA_VISIBLE_DEVICES": gpus()[0]}
+    return [*flags, f"--devices-per-group={ranks}"], {"CUDA_VISIBLE_DEVICES": ",".join(gpus())}
 
 
 class Broken(Exception):
@@ -83,7 +92,12 @@ class Process:
             loaded = ("tests.generated.before_cuda", *loaded)
             # The ranks of plain torch see the GPUs of all replicas.
             size = spec.ranks if "replica" in order else spec.world
-            env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus()[order.get("replica", 0) * size :][:size])
+            first = order.get("replica", 0) * size
+            if max(first + size, spec.world) <= len(gpus()):
+                env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus()[first:][:size])
+            else:
+                env |= as_node_with_one_gpu(env.get("RANK", 0), size, gpus())
+                env |= as_another_host(str(order["name"]))
         words = [str(Path(__file__).with_name("host.py"))]
         words.append(json.dumps(order | {"folder": str(folder), "spec": asdict(spec)}))
         log = self._path.with_suffix(".log")

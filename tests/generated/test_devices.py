@@ -10,7 +10,6 @@ import pytest
 
 from tests.emulator.control import emulated
 from tests.generated import costs, devices, render
-from tests.generated.job import gpus
 from tests.generated.judge import Verdict
 from tests.generated.spec import FRONTS, Fault, Spec, objection
 
@@ -35,11 +34,11 @@ def passed(spec):
 
 
 @pytest.mark.slow
-def test_two_gpus_suffice_for_every_pair_but_those_of_the_layouts():
+def test_the_array_covers_every_pair():
     array = devices.array()
     assert len(devices.report({spec: passed(spec) for spec in array})) == 1
     *left, _ = devices.report({spec: passed(spec) for spec in array if spec.world == 2})
-    assert len(left) == sum(map(devices.needs_four, devices.PAIRS))
+    assert len(left) == sum(map(devices.needs_four, devices.PAIRS)), "only the layouts may take four ranks"
     for spec in array:
         assert not objection(spec)
         compile(render.port(spec), "port", "exec")
@@ -60,10 +59,8 @@ def test_a_pair_counts_only_on_a_gpu_and_after_both_faults():
 @pytest.mark.extended
 @pytest.mark.timeout(7200)
 def test_each_feature_equals_plain_torch_on_gpus(tmp_path, capfd):
-    if len(gpus()) < 2:
-        pytest.skip("needs two GPUs")
     script = Path(__file__).parents[2] / "scripts/generate.py"
-    with capfd.disabled():  # The output names the pairs for which this machine has too few GPUs.
+    with capfd.disabled():  # The search takes long, so its progress is shown.
         subprocess.run(
             [sys.executable, script, "--pairs", "--device", "cuda", "--output", tmp_path], check=True
         )
@@ -83,3 +80,15 @@ def test_a_steady_step_costs_no_more_than_ddps_apart_from_its_votes(name, tmp_pa
     flags = 8 if spec.front == "trainer" else 0  # Trainer finds unused parameters; see `unused.Usage`.
     loss = 8 if name == "trainer planned" else 0  # The logged loss is a sum over all planned batches.
     assert ours - ddps <= Counter({"waits": votes, "to host": 12 * votes + loss, "to device": flags})
+
+
+@pytest.mark.gpu
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@emulated
+@pytest.mark.parametrize("name", [*FRONTS, *(f"{front} planned" for front in FRONTS), "plain batchnorm"])
+def test_the_only_copy_of_a_model_waits_no_more_often_than_ddp(name, tmp_path, etcd_url):
+    spec = Spec(device="cuda", loader="sequential", samples=144, epochs=1, optimizer="adamw", pin_memory=True)
+    ours, ddps = costs.measure(replace(spec, replicas=1, **LOOPS[name]), tmp_path, etcd_url)
+    print(f"\n{name}: {dict(ours)} with ftkit, {dict(ddps)} with DDP")
+    assert ours["waits"] <= ddps["waits"]

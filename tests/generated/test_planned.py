@@ -6,7 +6,6 @@ from dataclasses import replace
 import pytest
 
 from tests.generated import planned, render
-from tests.generated.job import gpus
 from tests.generated.judge import Verdict, judge
 from tests.generated.spec import FRONTS, Fault, Spec, objection
 from tests.simulation.seeds import commit
@@ -68,7 +67,5 @@ def test_a_failed_first_update_does_not_cost_a_replica_the_seed(etcd_url, tmp_pa
 @pytest.mark.parametrize("front", FRONTS)
 def test_a_job_on_gpus_equals_its_undisturbed_run(front, etcd_url, tmp_path):
     """The dropout draws from the GPU's generator, and the frameworks must move the extra batches too."""
-    if len(gpus()) < 2:
-        pytest.skip("needs two GPUs")
     verdict = judge(replace(KILLED, front=front, device="cuda"), tmp_path, etcd_url)
     assert (verdict.outcome, verdict.survived) == ("equal", ("kill",)), verdict
