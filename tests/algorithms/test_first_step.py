@@ -32,7 +32,8 @@ def test_no_member_scans_its_model_or_builds_buckets_after_a_heal(replicas, monk
 
     record(Inventory, "__init__")
     record(Bucket, "__init__")
-    record(Bucket, "_allocate", lambda bucket: bucket._lent is None)
+    # The first member has trained alone, and the only copy of a model keeps no memory for buckets.
+    record(Bucket, "_allocate", lambda bucket: bucket._lent is None and own.index == 1)
     record(StateProbe, "_check", lambda _: own.index == 1)
 
     def train(manager, index):
