@@ -977,7 +977,10 @@ def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     """
     driver = manager._driver
     if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
-        return has_rank_zero and not manager._standing.is_left_out()
+        is_main = has_rank_zero and not manager._standing.is_left_out()
+        if not (is_main or manager.settings.group_rank or manager._engine.watch.is_managed):
+            manager._engine.succession.note_refusal()
+        return is_main
     return manager.is_checkpoint_writer()
 
 

@@ -18,7 +18,18 @@ import msgspec
 
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.experiment import Experiment
-from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
+from ftkit.core.model import (
+    FRESH,
+    Abort,
+    Departed,
+    Finished,
+    Quorum,
+    QuorumMember,
+    Record,
+    Run,
+    Ticket,
+    Version,
+)
 from ftkit.core.protocol import common_revision
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
@@ -192,6 +203,8 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     """Whether the script's loop has ended, even if it has failed later; see `Departed.reached_end`."""
     trains_since: int = 0
     """The step at which the ranks began their current unbroken run of steps."""
+    owed_by: QuorumMember | None = None
+    """The writer that may have yet to save the result; see `Finished.owed_by`."""
 
 
 class Frozen(msgspec.Struct, frozen=True):

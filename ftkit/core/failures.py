@@ -5,6 +5,7 @@ A restart helps only after a fault. The records are in etcd, so the answers hold
 
 from __future__ import annotations
 
+from ftkit.core.ending import debtor
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Departed, Finished
 from ftkit.core.quorum import View, exit_reason
@@ -70,8 +71,11 @@ def unconfirmed_end(seen: Seen) -> Finished | None:
     return None
 
 
-def failure_after_training(seen: View, replica_id: str) -> str | None:
+def failure_after_training(seen: Seen, replica_id: str) -> str | None:
     """Return why a restarted replica must not report success although training has ended, or None."""
+    end = seen.finished or unconfirmed_end(seen)
+    if end is not None and (owing := debtor(end, seen.departed)) and owing.replica_id == replica_id:
+        return describe_debt(end.version.step, replica_id, seen.departed.get(replica_id))
     writer = exit_of_writer(seen)
     return _failure_of(writer, seen.finished) if writer and writer.replica_id == replica_id else None
 
@@ -84,10 +88,16 @@ def _failure_of(writer: Departed, finished: Finished | None) -> str | None:
     )
     if writer.cause.kind is Kind.LEFT or (is_recorded and not is_late_bug):
         return None
+    return describe_debt(writer.version.step, writer.replica_id, writer)
+
+
+def describe_debt(step: int, name: str, gone: Departed | None = None) -> str:
+    """Say that the writer `name`, whose last recorded exit is `gone`, has not completed its script."""
+    how = "" if gone is None or gone.cause.kind is Kind.LEFT else f" ({gone.how})"
     return (
-        f"training has ended at step {writer.version.step}, but the rest of the script has failed on "
-        f"{writer.replica_id} ({writer.how}), so its result may be missing. Fix the cause, and start a new "
-        "run_id. With checkpoint_dir, that run repeats only the rest of the script"
+        f"training has ended at step {step}, but the rest of the script has failed on {name}{how}, so its "
+        "result may be missing. Fix the cause, and start a new run_id. With checkpoint_dir, that run repeats "
+        "only the rest of the script"
     )
 
 
@@ -104,4 +114,9 @@ def ending(finished: Finished | None, writer: Departed | None, *, non_finite: bo
         return "non-finite", f"training has ended at step {step}, but its state has NaN or infinite values"
     if failure := writer and _failure_of(writer, finished):
         return "stopped", failure
+    if owing := debtor(finished, {writer.replica_id: writer} if writer else {}):
+        return "stopped", (
+            f"training has ended at step {step}, but the rest of the script is still running on "
+            f"{owing.replica_id}, or has failed there, so its result may be missing"
+        )
     return "finished", f"training has finished at step {step}; no replica group is running"

@@ -399,6 +399,7 @@ class Member:
                 by=self.replica_id,
                 training=run.training,
                 trains_since=since,
+                owed_by=event.owed_by,
             )
             if event.finished:
                 self._finished = end

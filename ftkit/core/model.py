@@ -298,6 +298,12 @@ class Finished(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     For example, the value is 500 for a replica that joined the job at step 500.
     """
+    owed_by: QuorumMember | None = None
+    """The start of the writer whose code after the loop is not known to have ended well (invariant I24).
+
+    A peer names the writer to which its script has left the saving. A writer names itself if it has a
+    launcher, which removes the name when the script has exited with 0.
+    """
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

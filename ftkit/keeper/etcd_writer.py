@@ -18,6 +18,7 @@ import msgspec
 
 from ftkit.core import events as ev
 from ftkit.core.delta import delta_between
+from ftkit.core.ending import is_of_peer, merge_ends
 from ftkit.core.model import Abort, Quorum, Record, number_by_time
 from ftkit.errors import EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError, NameInUse
 from ftkit.etcd.channel import LeaseLost
@@ -384,6 +385,10 @@ class EtcdWriter:
             then.append(Put(self._keys.abort, encode(effect.abort)))
         if effect.finished is not None:
             finished = msgspec.structs.replace(effect.finished, time=time.time())
+            if is_of_peer(finished):  # The writer may be recording its own end at this moment.
+                found = self._etcd.get(self._keys.finished)
+                conditions.append(Unchanged(self._keys.finished, _revision(found)))
+                finished = merge_ends(found and decode("finished", found.key, found.value), finished)
             then.append(Put(self._keys.finished, encode(finished)))
         if isinstance(saved := self._pending.get(NewestCheckpoint.__name__), NewestCheckpoint):
             then.append(Put(self._keys.checkpoint, encode(saved)))

@@ -482,7 +482,20 @@ class Keeper:
     def _feed_goodbye(self) -> None:
         goodbye = self._group.goodbye()
         if goodbye is not None and not self._is_ending:
-            self._end(goodbye)
+            # Often only rank 0 has asked for the writer, and so knows that the group has left the save to it.
+            named = (one.owed_by for one in self._group.goodbyes.values() if one.owed_by is not None)
+            owed_by = min(named, key=lambda writer: writer.replica_id == self._name, default=None)
+            self._end(msgspec.structs.replace(goodbye, owed_by=owed_by))
+
+    def _ends_as_writer(self, goodbye: ev.Goodbye) -> bool:
+        """Return whether this exit completes the training, and does not leave the saving to another group."""
+        if goodbye.finished:
+            return goodbye.owed_by is None or goodbye.owed_by.replica_id == self._name
+        end = self._core.seen.finished  # A peer has recorded the end if this writer's loop went past it.
+        is_named = (
+            end is not None and end.owed_by is not None and end.owed_by.incarnation == self._incarnation
+        )
+        return is_named and goodbye.failure.kind is Kind.LEFT
 
     def _follow(self) -> None:
         """Tell the remaining ranks to leave the job, because one rank has left unexpectedly.
@@ -730,7 +743,7 @@ class Keeper:
         step = event.version.step if event.version >= FRESH else None
         failure = msgspec.structs.replace(event.failure, step=step)
         event = msgspec.structs.replace(event, failure=failure)
-        finished = isinstance(event, ev.Goodbye) and event.finished
+        finished = isinstance(event, ev.Goodbye) and self._ends_as_writer(event)
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.member.was_asked
         holder = self._core.seen.members.get(self._name)  # A duplicate's exit is no fault of the job.

@@ -63,7 +63,7 @@ class KeeperView(msgspec.Struct, frozen=True, kw_only=True):
     asked: bool = False
     """Whether the group has left because a signal or an operator has asked it to."""
     finished: bool = False
-    """Whether the group has declared training complete."""
+    """Whether the group has completed the training as its writer."""
     unsaved: bool = False
     """Whether the group's final checkpoint could not be saved."""
     repeats: int = 0

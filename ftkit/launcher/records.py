@@ -16,10 +16,9 @@ from ftkit.config.paths import unescape_path
 from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import missing_proof
-from ftkit.core.model import Departed
 from ftkit.core.quorum import View
 from ftkit.errors import FtkitError, StorageError
-from ftkit.etcd.keys import JobKeys, decode, encode, read
+from ftkit.etcd.keys import JobKeys, decode, encode
 from ftkit.etcd.settings import etcd_settings
 from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.telemetry.clock import own_boot
@@ -38,6 +37,8 @@ if TYPE_CHECKING:
 
 _POLL_S = 0.5
 _WRITE_S = 3.0
+_CONFIRM_S = 10.0
+"""How long a launcher tries to record that the writer has ended well. This outlasts an election in etcd."""
 
 
 def prove_death(settings: Settings, incarnation: str) -> None:
@@ -104,10 +105,7 @@ class Records:
                 writer.start()
 
     def late_failure(self, name: str, outcome: StartOutcome) -> None:
-        """Correct the records of a group that has failed after `shutdown()`, when its keeper was gone.
-
-        No command then calls the job finished, and a restart raises `FailedAfterTraining`.
-        """
+        """Log that the writer has failed after `shutdown()`, when its keeper was gone."""
         failure = Failure(Kind.GAVE_UP, socket.gethostname(), step=outcome.view.position[1])
         event = Event(
             time=time.monotonic(),
@@ -121,20 +119,30 @@ class Records:
             failure=failure,
         )
         self.log(event, outcome.view.directory)
-        keys = JobKeys(self._settings.job)
-        try:
-            if self._has_etcd and (last := read(self._etcd, "finished", keys.finished)):
-                gone = Departed(
-                    replica_id=name,
-                    incarnation=outcome.view.incarnation,
-                    how=event.text,
-                    host=event.host,
-                    version=last.version,
-                    failure=failure,
-                )
-                self._etcd.put(keys.departed_of(name), encode(gone))
-        except FtkitError as problem:
-            self._say(f"could not record this failure, so the job may count as finished: {problem}")
+
+    def confirm_end(self, incarnation: str) -> None:
+        """Record that the writer's script has exited with 0, so that the job counts as finished (I24)."""
+        deadline = time.monotonic() + _CONFIRM_S
+        while self._has_etcd:
+            try:
+                if self._try_to_confirm(incarnation):
+                    return
+            except FtkitError as problem:
+                if time.monotonic() > deadline:
+                    self._say(f"could not record this success, so the job may count as stopped: {problem}")
+                    return
+                time.sleep(_POLL_S)
+
+    def _try_to_confirm(self, incarnation: str) -> bool:
+        from ftkit.etcd.client import Put, Unchanged  # This import loads grpc, so it is deferred.
+
+        key = JobKeys(self._settings.job).finished
+        found = self._etcd.get(key)
+        end = found and decode("finished", key, found.value)
+        if found is None or end is None or end.owed_by is None or end.owed_by.incarnation != incarnation:
+            return True
+        confirmed = Put(key, encode(replace(end, owed_by=None)))
+        return self._etcd.txn([Unchanged(key, found.mod_revision)], [confirmed]).succeeded
 
     def close(self) -> None:
         """Write the last events, but give up on a store that does not answer."""

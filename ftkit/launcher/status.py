@@ -82,8 +82,6 @@ class LaunchedGroup:
     unit: str = "step"
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
-    is_writer: bool = False
-    """Whether the group is the first member of its latest quorum, whose script saves the result."""
     overdue_at: float = math.inf
     """The time at which to warn that the group's process is still running.
 
@@ -181,7 +179,6 @@ class StatusTracker:
         if isinstance(message, QuorumFormed):
             group.why = ""
             group.was_in_quorum = True
-            group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
         if isinstance(message, Trains):
             group.unit = message.unit

@@ -15,7 +15,7 @@ _LATE = "training has finished, but the rest of the script has failed"
 
 
 def has_failed_late(outcome: StartOutcome) -> bool:
-    """Return whether a script has failed after its group has finished the training.
+    """Return whether the writer's script has failed after it has finished the training.
 
     While the launcher stops, only a failure counts that its own signals have not caused.
     """
@@ -47,11 +47,9 @@ class LaunchSummary:
         """The groups that have ended, in the order of their ends."""
         self._raised: dict[str, Sequence[str]] = {}
         """The traceback of each group's latest failure."""
-        self._late: tuple[str, StartOutcome] | None = None
-        self._has_result = False
-        """Whether the script of any group has trained and then exited successfully."""
-        self._unsaved_by = ""
-        """The group that should have saved the result, if its script has failed after the training."""
+        self._has_finished = False
+        self.late_failure: tuple[str, StartOutcome] | None = None
+        """The writer's start that has failed after the training, unless a restart has made up for it."""
 
     def first_failure(self, name: str, status: int, traceback: Sequence[str]) -> None:
         """Keep the traceback of the rank that has failed first in a start."""
@@ -60,23 +58,16 @@ class LaunchSummary:
 
     def start_ended(self, name: str, outcome: StartOutcome) -> None:
         """Take the end of a start of a group that has one node."""
-        group = self._status.groups[name]
         if has_failed_late(outcome):
-            self._late = name, outcome
-            if outcome.status > 0 and group.is_writer:
-                self._unsaved_by = name
-                self._has_result = False
-        elif not outcome.status and group.was_in_quorum and not outcome.view.asked:
-            self._has_result |= self._unsaved_by in ("", name)
-        if self._has_result or self._late:  # The training has finished, so nobody has to resume it.
+            self.late_failure = name, outcome
+        elif outcome.view.finished and not outcome.status:
+            self.late_failure = None
+        has_ended = not outcome.status and self._status.groups[name].was_in_quorum and not outcome.view.asked
+        self._has_finished |= has_ended or outcome.view.finished
+        if self._has_finished:  # Nobody has to resume the training.
             self.exits |= {
                 name: NodeExit(0, end.why) for name, end in self.exits.items() if end.why == DECLINED
             }
-
-    @property
-    def late_failure(self) -> tuple[str, StartOutcome] | None:
-        """The group and the start that have failed after the training, if the result may be missing."""
-        return None if self._has_result else self._late
 
     def _last_exception(self) -> list[str]:
         """Repeat the traceback of the first group that was given up, because later output has buried it."""
@@ -141,13 +132,14 @@ class LaunchSummary:
 
     def _verdict_of_launch(self, failed: Mapping[str, int], *, is_stopped: bool) -> tuple[int, list[str]]:
         num = len(self.exits)
+        if (late := self.late_failure) and set(failed) <= {late[0]}:
+            code = shell_code(late[1].status)
+            text = f"{_LATE} on {late[0]} (exit {code}), so its result may be missing"
+            return code, [*self._last_exception(), text]
         if failed:
             names = ", ".join(f"{name} (exit {code})" for name, code in failed.items())
             text = f"{len(failed)} of {num} replica groups failed: {names}"
             return next(iter(failed.values())), [*self._last_exception(), text]
-        if late := self.late_failure:
-            code = shell_code(late[1].status)
-            return code, [f"{_LATE} on {late[0]} (exit {code}), so its result may be missing"]
         if any(map(self._status.has_failed_to_save, self.exits)):
             code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
             return code, [f"the last checkpoint could not be saved; exiting with code {code}"]

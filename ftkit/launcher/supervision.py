@@ -328,6 +328,8 @@ class Launcher:
                 process.terminate(forwarded)
 
     def _start_ended(self, machine: NodeMachine, outcome: StartOutcome) -> None:
+        if machine.node == 0 and outcome.view.finished and not outcome.status:
+            self._records.confirm_end(outcome.view.incarnation)
         if self._spec.nodes == 1:  # A restart or another group of this command may still save the result.
             self._summary.start_ended(machine.name, outcome)
         elif machine.node == 0 and has_failed_late(outcome):

@@ -17,10 +17,12 @@ from types import FrameType
 
 import torch
 
-from ftkit.config import Settings
+from ftkit.config import Settings, launch_pipe
 from ftkit.config.addresses import Address
+from ftkit.config.settings import given
 from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Failure, Kind
+from ftkit.core.model import QuorumMember
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script
 from ftkit.errors import (
@@ -464,14 +466,14 @@ class Engine:
 
         Both classes call this method before the first step.
         """
-        given = self.connections.data
-        if self.replaces_device_group and not given.takes_host_tensors:
+        passed = self.connections.data
+        if self.replaces_device_group and not passed.takes_host_tensors:
             logger.info(
                 "LocalSGD and DiLoCo average CPU tensors, so they use gloo instead of %s",
-                type(given).__name__,
+                type(passed).__name__,
             )
             self.connections.data = self.default_group()
-            given.close()
+            passed.close()
         if self.driver.joined or self.driver.is_local:
             raise FtkitError(
                 "this manager has already joined the job or is used by another LocalSGD or DiLoCo; "
@@ -566,6 +568,10 @@ class Engine:
             self.succession.take_over_end()
         finished = ended and self.writer.records_end()
         reached_end = self._forbids_new_start(ended=ended)
+        writer = self.succession.writer_at_end()
+        if writer is not None:
+            finished = finished and not self.driver.is_local  # Local replicas may train for different times.
+            self.writer.resign()
         where = " while rehearsing its first step" if self.step.rank.role is Role.REHEARSING else ""
         self.rehearsal.end()
         self.driver.close(ended=ended)
@@ -580,13 +586,29 @@ class Engine:
                 if failure.error:
                     self.step.quorums.log_event("error", describe_error())
                 self.step.quorums.departure.say_goodbye(
-                    how=how, failure=failure, finished=finished, reached_end=reached_end
+                    how=how,
+                    failure=failure,
+                    finished=finished,
+                    reached_end=reached_end,
+                    owed_by=writer or self._own_debt(),
                 )
         finally:
             self._batch_check.stop()
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.
                 replica.remove()
             self.opened.close()
+
+    def _own_debt(self) -> QuorumMember | None:
+        """Return this start of the replica if its launcher will tell the job how the script has exited."""
+        settings = self.settings
+        quorum = self.step.quorums.quorum
+        pipe, name = launch_pipe()
+        # A launcher knows only the job and the etcd that it has passed to the script.
+        is_its_job = all(
+            given(one, {one: getattr(settings, one)}) == given(one, {}) for one in ("job", "etcd")
+        )
+        is_watched = bool(pipe) and name == settings.replica_id and is_its_job
+        return quorum.entry(name) if quorum is not None and is_watched else None
 
     def _forbids_new_start(self, *, ended: bool) -> bool:
         """Return whether a replica that restarts without a state must exit, should the writer fail."""

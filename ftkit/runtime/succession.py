@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftkit.core.model import FRESH, Version
+from ftkit.core.model import FRESH, QuorumMember, Version
 from ftkit.core.script import Script
 from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
@@ -43,6 +43,8 @@ class Succession:
         self._num_questions = 0
         self._refused_at: Version | None = None
         """The state that this rank held when the script was last told that it does not succeed the writer."""
+        self._left_to: tuple[Version, QuorumMember] | None = None
+        """The state and the writer when the script was first told not to save after its loop."""
 
     def includes_rank(self) -> bool:
         """Tell the script whether this rank succeeds the writer."""
@@ -73,7 +75,32 @@ class Succession:
 
     def _answer(self, succeeds: bool) -> bool:
         self._refused_at = None if succeeds else self._step.rank.held
+        if not succeeds:
+            self.note_refusal()
         return succeeds
+
+    def note_refusal(self) -> None:
+        """Record that the script was told not to save. After its loop, it may have passed its final save."""
+        held = self._step.rank.held
+        is_first = self._left_to is None or self._left_to[0] != held
+        if is_first and not self._script.is_running and (writer := self._other_writer()):
+            self._left_to = held, writer
+
+    def writer_at_end(self) -> QuorumMember | None:
+        """Return the other replica to which the script has left the saving of this state, or None.
+
+        A replica that has become the writer cannot make up for a save that its script has already passed.
+        """
+        if self._left_to is not None and self._left_to[0] == self._step.rank.held:
+            return self._left_to[1]
+        return None if self._writer.saves else self._other_writer()
+
+    def _other_writer(self) -> QuorumMember | None:
+        quorum = self._step.quorums.quorum
+        if quorum is None or not self._step.rank.role.may_save:
+            return None
+        first = quorum.entry(self._writer.round[0]) if self._writer.round else quorum.members[0]
+        return None if first is None or first.replica_id == self._step.rank.replica_id else first
 
     def _is_next(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""

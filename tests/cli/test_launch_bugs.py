@@ -113,9 +113,10 @@ def test_a_launcher_records_a_failure_that_comes_after_the_keepers_exit(
     event_log.write(saved, history)
     script.write_text(FAILS_LATE)
     with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
-        etcd.put(JobKeys(name).quorum, encode(Quorum(id=3, members=(QuorumMember("trainer-0", "i", end),))))
-        etcd.put(JobKeys(name).finished, encode(Finished(version=end)))
-        assert overview(etcd, name).state == account(history).state == "finished"
+        writer = QuorumMember("trainer-0", "i", end)
+        etcd.put(JobKeys(name).quorum, encode(Quorum(id=3, members=(writer,))))
+        etcd.put(JobKeys(name).finished, encode(Finished(version=end, by="trainer-0", owed_by=writer)))
+        assert account(history).state == "finished"
         run = start(*command, "--etcd", etcd_url, "--job", name, "--", script, saved.location)
         assert run.wait(100) == 1, run.text
         assert overview(etcd, name).state == account(event_log.read(saved)[0]).state == "stopped"

@@ -11,6 +11,7 @@ from typing import NoReturn
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
+from ftkit.core.model import QuorumMember
 from ftkit.core.rank import FINISHED, ITERATION_S, GiveUpReason, Phase
 from ftkit.errors import (
     AlreadyFinished,
@@ -194,12 +195,13 @@ class Departure:
         failure: Failure | None = None,
         finished: bool = False,
         reached_end: bool = False,
+        owed_by: QuorumMember | None = None,
     ) -> None:
         """Tell the keeper that this replica exits on purpose. Wait until etcd has recorded that.
 
         `finished` means that training is complete. A replica that restarts later then has nothing left to do.
         `reached_end` only keeps such a replica from training again from step 0. Neither is recorded unless
-        the final state is stored (invariant C5).
+        the final state is stored (invariant C5). `owed_by` is the writer that may have yet to save.
         """
         if self._features.any_has(SaveStatus.LACKS_RESULT):
             finished = reached_end = False
@@ -217,6 +219,7 @@ class Departure:
                 finished=finished,
                 reached_end=reached_end,
                 trains_since=since,
+                owed_by=owed_by,
             )
         )
         self._mailbox.wait(lambda: self._mailbox.gone or self._mailbox.fatal, self._settings.lease_ttl)
