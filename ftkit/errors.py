@@ -171,7 +171,7 @@ class AlreadyFinished(SystemExit):
 
 
 class FailedAfterTraining(FtkitError):
-    """Training has ended, but this replica's previous start has failed in the code that saves the result."""
+    """This replica has failed in the code that saves the result, and nobody has the state to repeat it."""
 
 
 class GroupOver(SystemExit):

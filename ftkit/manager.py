@@ -650,9 +650,10 @@ class Manager(DeprecatedManagerNames):
         if self.settings.group_rank == 0 and self._writes_before_loop():
             return True
         self._driver.finish_update()
-        is_chosen = self.settings.group_rank == 0 and (
-            self._engine.writer.saves or self._engine.succession.includes_rank()
-        )
+        if self.settings.group_rank:
+            self._engine.succession.note_question()
+            return False
+        is_chosen = self._engine.writer.saves or self._engine.succession.includes_rank()
         return is_chosen and not self._standing.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
@@ -873,8 +874,10 @@ class Manager(DeprecatedManagerNames):
         step.
 
         **Failures after the loop.** If the writer fails after its loop, for example while it saves the model,
-        its restart raises `FailedAfterTraining`, unless it can resume from a checkpoint. For that, ftkit must
-        know that the loop had ended. In a job with a single replica, it knows that only in these cases:
+        its restart runs that code again with the final state. Under `ftkit launch` and `ftkit run`, up to two
+        peers therefore wait in this method until the writer has called it too. If neither a peer nor a
+        checkpoint has the final state, the restart raises `FailedAfterTraining`. For that, ftkit must know
+        that the loop had ended. In a job with a single replica, it knows that only in these cases:
 
         * A loop over `epochs`, `steps` or an `ftkit.DataLoader` has run to its end.
         * The script has left `epochs` or `steps` with `break`, and has then called `is_checkpoint_writer()`.
@@ -930,7 +933,7 @@ def _follow_loops(engine: Engine) -> Loops:
         *parts,
         engine.loaders.has_loader,
         engine.watch,
-        engine.save_final_checkpoint,
+        engine.end_loop,
         lone_exit,
         engine.random_streams,
         engine.survivors,
@@ -978,10 +981,15 @@ def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     driver = manager._driver
     if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
         is_main = has_rank_zero and not manager._standing.is_left_out()
-        if not (is_main or manager.settings.group_rank or manager._engine.watch.is_managed):
-            manager._engine.succession.note_refusal()
+        if not is_main:
+            manager._engine.succession.note_answer(succeeds=False)
         return is_main
     return manager.is_checkpoint_writer()
+
+
+def note_final_hooks(manager: Manager) -> None:
+    """Record that a Trainer has run the script's last hooks, in which only the writer may have saved."""
+    manager._engine.succession.note_answer(succeeds=False)
 
 
 def share_in_setup(manager: Manager, value: bytes) -> bytes:

@@ -469,9 +469,9 @@ def test_only_their_owners_assign_the_role_and_choose_the_writer():
         for path in sources("ftkit")
         for node in nodes_of(path)
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-        if node.attr in ("role", "saves") and LAYERS[unit_of(module_name(path))] < 8
+        if node.attr in ("role", "saves", "_is_chosen") and LAYERS[unit_of(module_name(path))] < 8
     }
-    assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.step.writer", "self.saves")}
+    assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.step.writer", "self._is_chosen")}
 
 
 INTERFACE = r"(\b_?(driver|runtime)|(_interface|passes_of|state_of)\([^()]*\))"

@@ -78,6 +78,8 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
     """When etcd has answered this host during the script's setup; see `View.reached_at`."""
     experiment: Experiment | None = None
     """What the group has been asked to train, unless it has joined before."""
+    can_load_result: bool = False
+    """Whether the ranks can load the final checkpoint of a finished training."""
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
@@ -207,6 +209,12 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     """The writer that may have yet to save the result; see `Finished.owed_by`."""
 
 
+class Stays(msgspec.Struct, frozen=True):
+    """The event that the ranks have finished training, and keep their state for a writer that may die."""
+
+    end: Finished
+
+
 class Frozen(msgspec.Struct, frozen=True):
     """The event that a rank's process has been suspended for `freeze_grace` seconds, or has resumed.
 
@@ -305,6 +313,7 @@ Event: TypeAlias = (
     | Changed
     | Ready
     | Died
+    | Stays
     | Frozen
     | Stalled
     | Busy

@@ -6,6 +6,7 @@ The functions are pure. The state machine decides what follows from their answer
 from __future__ import annotations
 
 from ftkit.core import events as ev
+from ftkit.core.ending import known_end, restarted_writer
 from ftkit.core.exits import Kind
 from ftkit.core.failures import unconfirmed_end
 from ftkit.core.model import FRESH, Abort, Finished, Quorum, Run, Ticket, Version
@@ -176,12 +177,14 @@ def final_step(seen: Seen, run: Run) -> int | None:
     One replica's report that training has finished is not always final. Training continues if a member that
     is waiting for a quorum has more steps to run (invariant I11).
     """
-    finished = seen.finished
+    finished = known_end(seen)
     if finished is None or not run.has_ended(finished):
         return None
     for name in seen.tickets:
         ticket = pending_ticket(seen, name)
-        if ticket is None or ticket.leaving:
+        if ticket is None or ticket.leaving or ticket.end is not None:
+            continue
+        if ticket.version.step <= finished.version.step and restarted_writer(seen, finished, name):
             continue
         if seen.members[name].training > finished.training or _may_train_on(ticket, finished, run):
             return None

@@ -17,6 +17,7 @@ import math
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.ending import restarted_writer
 from ftkit.core.failures import count_repeats, exit_of_writer, may_spoil_result
 from ftkit.core.judge import (
     end_of,
@@ -130,7 +131,9 @@ class Member:
         self._failed: ev.Failed | None = None
         """The last failure of a quorum that a rank has reported."""
         self._run_of = Run()
+        self._can_load_result = False
         self._finished: Finished | None = None
+        self._stays_at: Finished | None = None
         self._suspects: dict[int, tuple[str, ...]] = {}
         self._repeat = Repeater()
         self._wake: float | None = None
@@ -162,6 +165,7 @@ class Member:
             case ev.Ready():
                 self.record = event.record
                 self._run_of = event.run
+                self._can_load_result = event.can_load_result
                 self.seen.reached_at = event.reached_at
                 if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
                     policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
@@ -184,6 +188,8 @@ class Member:
                 self._renew_ticket()
             case ev.Died() | ev.Goodbye():
                 self._on_end(event)
+            case ev.Stays():
+                self._stays_at = event.end
             case ev.Frozen():
                 self._yields = math.inf if event.on else now + self.policy.takeover_after
                 self.frozen, self._frozen_how = event.on, f"{self.replica_id} {event.how}"
@@ -357,6 +363,7 @@ class Member:
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,
+            end=self._stays_at,
         )
         self._mark_keys_outdated()
 
@@ -403,7 +410,7 @@ class Member:
             )
             if event.finished:
                 self._finished = end
-            else:
+            if not event.finished or end.owed_by is not None:  # A later training deletes the key `finished`.
                 self.departed = msgspec.structs.replace(self.departed, reached_end=end)
 
     # -- reactions ---------------------------------------------------------------------------------
@@ -677,7 +684,7 @@ class Member:
             return
         if not self._sees_tickets:  # I3: a stale view must not evict a member
             return
-        if self.want is not None and has_finished(self.seen, self.replica_id, self.want, self._run_of):
+        if self.want is not None and self._has_nothing_left(self.want):
             self._emit("finished", ev.Leave("finished"), once=True)
             return
         place = len(set(order[: order.index(self.replica_id)]) - self.seen.refusing)
@@ -688,6 +695,15 @@ class Member:
         self._explain(answer.reason)
         if answer.until is not None:
             self._sleep_until(answer.until)
+
+    def _has_nothing_left(self, want: ev.Want) -> bool:
+        """Return whether the job has finished, and this group cannot repeat the code after its loop."""
+        end = self.seen.finished
+        if end is not None and restarted_writer(self.seen, end, self.replica_id):
+            has_result = want.version.step == end.version.step
+            if has_result or self._can_load_result:
+                return False
+        return has_finished(self.seen, self.replica_id, want, self._run_of)
 
     def _why_waiting(self, order: tuple[str, ...]) -> str:
         """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""

@@ -98,6 +98,8 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict
     Such a quorum commits no steps (invariant I11). It exists only so that its members can run their scripts
     to the end.
     """
+    repeater: str = ""
+    """The restarted writer that runs the code after its loop again in such a quorum (I24)."""
     deferred: tuple[QuorumMember, ...] = ()
     """The replicas that have missed a commit, and wait outside because of `Ticket.defers`.
 
@@ -227,6 +229,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     For example, the value is 500 for a replica that joined the job at step 500. The value is None if the
     replica has not trained yet.
     """
+    end: Finished | None = None
+    """The end of this replica's training, if it asks only in order to give its state to the writer (I24)."""
 
 
 class Abort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -266,7 +270,10 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     repeats: int = 0
     """How many restarts in a row have failed in this way without getting further; see `core/failures.py`."""
     reached_end: Finished | None = None
-    """The end of this replica's loop. Unlike the key `finished`, it only prevents a start from step 0."""
+    """The end of this replica's loop. Unlike the key `finished`, it only prevents a start from step 0.
+
+    It also tells a writer what it owes after its peers have begun the script's next training.
+    """
     failure: Failure | None = None
 
     @property

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.ending import repeater_among
 from ftkit.core.judge import final_step
 from ftkit.core.model import Policy, Quorum, Run, Version
 from ftkit.core.planned_change import PAUSE_S, follow, restarts_pause
@@ -112,6 +113,7 @@ class Proposing:
             reason=decision.reason,
             after=decision.after,
             finished_at=finished_at,
+            repeater="" if finished_at is None else repeater_among(seen, decision.members),
             deferred=decision.deferred,
         )
         has_lost = seen.emptied or (seen.quorum is not None and seen.quorum.restored)

@@ -140,6 +140,8 @@ class Rank:
         """
         self.holds_result = False
         """Whether training is complete and this rank has the final training state."""
+        self.repeater = ""
+        """The restarted writer that runs the code after its loop again, and is thus the one to save (I24)."""
         self.quorum: Quorum | None = None
         self.following: Quorum | None = None
         """The planned next quorum. The members switch to it after the first step at which all are ready."""
@@ -608,10 +610,28 @@ class Rank:
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
         final = self.quorum.finished_at
-        self.holds_result = final is not None and made.version.step >= final - 1
-        if final is not None and not self.holds_result:
+        self.repeater = self.quorum.repeater or self.repeater
+        missed = 0 if self.repeats_end else 1  # A member of the last quorum may have missed its last vote.
+        self.holds_result = final is not None and made.version.step >= final - missed
+        if final is not None and not (self.holds_result or self.repeats_end):
             self.leaving = self.leaving or FINISHED
             self.fail(f"the job has finished at step {final}")
+
+    @property
+    def repeats_end(self) -> bool:
+        """Whether this replica is a restarted writer that has yet to run the code after its loop."""
+        return self.repeater == self.replica_id
+
+    def repeat_end(self) -> None:
+        """Take the writer's duty without a quorum, because the peers have begun their next training."""
+        self.repeater = self.replica_id
+
+    @property
+    def needs_result(self) -> bool:
+        """Whether this rank repeats the end, and has just learned that no member has the final state."""
+        has_met = self.quorum is not None and self.phase is not Phase.MEETING
+        is_over = self.quorum is not None and self.quorum.finished_at is not None
+        return self.repeats_end and has_met and is_over and not self.holds_result
 
     def _choose_phase(self) -> None:
         """Choose what this rank does next after connecting to a new quorum.
@@ -849,6 +869,7 @@ class Rank:
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step
+        self.repeater = ""
         if self.loop.commit():  # Otherwise this step may be undone.
             self._own_failures = self._failures = 0
         self._go_on()

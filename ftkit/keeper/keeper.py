@@ -35,6 +35,7 @@ from ftkit.keeper.absentees import FIRST_S, Absentees
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.checkpoints import CheckpointStatus
 from ftkit.keeper.core_driver import CoreDriver
+from ftkit.keeper.earlier_end import owed_step, settle
 from ftkit.keeper.etcd_space import SpaceWarner
 from ftkit.keeper.goodput_key import GoodputKey
 from ftkit.keeper.hangs import HangMonitor
@@ -61,8 +62,10 @@ from ftkit.keeper.stats import (
     transfer_stage,
 )
 from ftkit.keeper.status_pipe import StatusWriter
+from ftkit.keeper.stay import StayMonitor
 from ftkit.telemetry.audible import PREFIX
 from transport.net import Peer
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -166,6 +169,7 @@ class Keeper:
         )
         self._hangs = HangMonitor(settings, self._core.member, self._core.feed_now)
         self._absentees = Absentees(self._loop, self._core)
+        self._stay = StayMonitor(self._loop, settings, self._core, self._group, self._tell_all)
         self._reach = Reachability(
             settings,
             self._core.seen,
@@ -263,6 +267,8 @@ class Keeper:
                 self._tell_position()
                 self._warn_of_doubt()
                 self._welcome()
+                if (run := self._group.hellos[0].run).training:
+                    start_daemon("keeper earlier end", settle, self._etcd, self._keys, self._name, run)
             case ev.Entered() if event.version is not None:
                 self._launcher.training(event.version.step)
                 self._reach.trains()
@@ -324,7 +330,10 @@ class Keeper:
             self._recorder.runs_on(self._group.hosts())
             self._tell_waiting(f"waiting for etcd at {self._etcd.channel.where}")
             ready = msgspec.structs.replace(
-                self._group.ready(), num_started=self._setup.num_started, reached_at=self._reached_at
+                self._group.ready(),
+                num_started=self._setup.num_started,
+                reached_at=self._reached_at,
+                can_load_result=self._settings.checkpoint_dir is not None and not hello.trains_locally,
             )
             self._core.join(ready, self._admission())
         else:
@@ -430,6 +439,8 @@ class Keeper:
                 self._lock_key.read(lambda renewal: self._soon(tell, peer, renewal))
             case msg.AskSources():
                 self._tell_sources(peer, rank)
+            case msg.AskStay():
+                self._stay.hear(rank, message)
             case ev.Goodbye():
                 self._group.leave(rank, message)
                 if not message.planned:
@@ -482,10 +493,8 @@ class Keeper:
     def _feed_goodbye(self) -> None:
         goodbye = self._group.goodbye()
         if goodbye is not None and not self._is_ending:
-            # Often only rank 0 has asked for the writer, and so knows that the group has left the save to it.
-            named = (one.owed_by for one in self._group.goodbyes.values() if one.owed_by is not None)
-            owed_by = min(named, key=lambda writer: writer.replica_id == self._name, default=None)
-            self._end(msgspec.structs.replace(goodbye, owed_by=owed_by))
+            first = self._group.goodbyes[min(self._group.goodbyes)]  # Rank 0 is the one that saves.
+            self._end(msgspec.structs.replace(goodbye, owed_by=first.owed_by))
 
     def _ends_as_writer(self, goodbye: ev.Goodbye) -> bool:
         """Return whether this exit completes the training, and does not leave the saving to another group."""
@@ -774,11 +783,17 @@ class Keeper:
         """Report to the ranks why the group cannot take part in the job, and stop the keeper."""
         if not isinstance(error, FtkitError):
             raise error  # This is a bug in ftkit, so treat it as a crash.
+        owed = None
+        if isinstance(error, errors.Overtaken):
+            try:
+                owed = owed_step(self._etcd, self._keys, self._name, self._group.hellos[0].run)
+            except FtkitError as reason:
+                error = reason
         name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
         logger.warning("%s cannot take part in the job: %s", self._name, error)
         self._launcher.waiting("")  # Notify the launcher that the group is no longer waiting.
         theirs = error.user_data if isinstance(error, errors.Overtaken) else {}
-        self._tell_all(msg.Refused(error=name, message=str(error), user_data=theirs))
+        self._tell_all(msg.Refused(error=name, message=str(error), user_data=theirs, owed_step=owed))
         self._is_ending = True
         self._loop.stop()
 

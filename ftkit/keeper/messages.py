@@ -14,10 +14,11 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ftkit.config import Settings
+from ftkit.core.ending import PeerDuty
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.experiment import Experiment
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Quorum, QuorumMember, Run
+from ftkit.core.model import Quorum, QuorumMember, Run, Version
 from ftkit.core.protocol import UNSTATED, Protocol
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
@@ -237,6 +238,8 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag="refused"):
 
     It is set only if the error is `Overtaken`.
     """
+    owed_step: int | None = None
+    """With `Overtaken`, the last step of the skipped training, if this replica has yet to save its result."""
 
 
 class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
@@ -352,11 +355,27 @@ class Note(msgspec.Struct, frozen=True, tag="note"):
     replica: str = ""
 
 
+class AskStay(msgspec.Struct, frozen=True, tag="ask_stay"):
+    """A rank's message that it has finished training, and keeps its state until `writer` has left the job."""
+
+    version: Version
+    trains_since: int
+    writer: QuorumMember
+    quorum_id: int
+
+
+class StayOver(msgspec.Struct, frozen=True, tag="stay_over"):
+    """The answer to `AskStay`, which says how the wait has ended."""
+
+    outcome: PeerDuty
+
+
 _AboutCheckpoints: TypeAlias = NewestSnapshot | CheckpointReport | AskRenewal | Renewal
 ToKeeper: TypeAlias = (
     Hello
     | AskSetup
     | AskSources
+    | AskStay
     | HasNotice
     | Moved
     | Note
@@ -366,4 +385,6 @@ ToKeeper: TypeAlias = (
     | _AboutCheckpoints
     | RankEvent
 )
-ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone
+ToRank: TypeAlias = (
+    Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone | StayOver
+)

@@ -138,7 +138,8 @@ class Review:
         strikes = before.strikes if accused == before.accused else 0
         # The keeper sees only a crash if the script's error has ended a thread of C++.
         is_abort = self._blame.is_abort and self._blame.failure.kind.blames_script
-        is_repeat = is_abort and before.restarts > 0 and self._blame.key == before.key
+        is_late = view.finished and self._outcome.status > 0  # The keeper has exited before that failure.
+        is_repeat = (is_abort or is_late) and before.restarts > 0 and self._blame.key == before.key
         return replace(
             before,
             starts=before.starts + 1,

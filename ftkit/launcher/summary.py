@@ -58,11 +58,11 @@ class LaunchSummary:
 
     def start_ended(self, name: str, outcome: StartOutcome) -> None:
         """Take the end of a start of a group that has one node."""
+        has_ended = not outcome.status and self._status.groups[name].was_in_quorum and not outcome.view.asked
         if has_failed_late(outcome):
             self.late_failure = name, outcome
-        elif outcome.view.finished and not outcome.status:
+        elif has_ended and self.late_failure and self.late_failure[0] == name:
             self.late_failure = None
-        has_ended = not outcome.status and self._status.groups[name].was_in_quorum and not outcome.view.asked
         self._has_finished |= has_ended or outcome.view.finished
         if self._has_finished:  # Nobody has to resume the training.
             self.exits |= {

@@ -12,10 +12,12 @@ from ftkit.frameworks.numbers import gather, reduce
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
 from ftkit.lightning.sections import Sections
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import Manager, adapter_interface, note_final_hooks
 
 _OWN_BARRIERS = ("pre_setup", "post_setup", "run-stage", "_CheckpointConnector.resume_end")
 """Lightning's barriers before the loop. If they waited, a replica that hangs there would stop the job."""
+_LIBRARIES = ("lightning.", "pytorch_lightning.", "ftkit.")
+"""The packages whose hooks lose nothing with the writer, because they save through the strategy."""
 
 
 class StrategyCollectives(Sections):
@@ -33,6 +35,14 @@ class StrategyCollectives(Sections):
             return None
         trainer = self.lightning_module.trainer
         return None if trainer.sanity_checking or trainer.interrupted else self.manager
+
+    def on_train_end(self) -> None:
+        """Remember the writer of the script's own hooks, because the next collective may elect another."""
+        super().on_train_end()
+        module = self.lightning_module
+        hooks = [type(owner).on_train_end for owner in (module, *module.trainer.callbacks)]
+        if self.manager is not None and not all(hook.__module__.startswith(_LIBRARIES) for hook in hooks):
+            note_final_hooks(self.manager)
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over the replicas.

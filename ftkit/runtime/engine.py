@@ -22,12 +22,14 @@ from ftkit.config.addresses import Address
 from ftkit.config.settings import given
 from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Failure, Kind
+from ftkit.core.failures import describe_debt
 from ftkit.core.model import QuorumMember
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
+    FailedAfterTraining,
     FtkitError,
     KeeperError,
     Left,
@@ -75,6 +77,7 @@ from ftkit.runtime.features.scheduler_check import SchedulerCheck
 from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.features.update_draws import UpdateDraws
+from ftkit.runtime.final_state import FinalState
 from ftkit.runtime.gpu_claim import claim_gpu
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
@@ -339,6 +342,8 @@ class Engine:
             self.opened.callback(saver.stop)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
             features.add(RankCheck(num_ranks, self._unsharded_weights))
+        self._final_state = FinalState(step, self.state, self.writer, self.checkpoints, self._weights)
+        features.add(self._final_state)
         features.add(ResultWarnings(step.quorums.log_event, self.opened))
 
     def _unsharded_weights(self) -> list[torch.Tensor]:
@@ -426,8 +431,9 @@ class Engine:
         self.checkpoints.schedule.requested = True
         return False
 
-    def save_final_checkpoint(self) -> None:
-        """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""
+    def end_loop(self) -> None:
+        """Secure the final state before the code after the loop runs, which may fail or change the model."""
+        self._final_state.note_end_of_loop()
         if self.checkpoints is not None and not (self.driver.closed or self.step.started):
             self.driver.finish_step()
             self.checkpoints.save(Reason.FINAL)
@@ -447,7 +453,12 @@ class Engine:
         try:
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
         except Overtaken:
-            if self.checkpoints is None or not self.checkpoints.load_result():
+            has_result = self.checkpoints is not None and self.checkpoints.load_result()
+            if (step := self.mailbox.owed_step) is not None:
+                if not has_result:
+                    raise FailedAfterTraining(describe_debt(step, self.settings.replica_id)) from None
+                quorums.rank.repeat_end()
+            if not has_result:
                 for model in self.state.models():
                     mark_untrained(model)
             raise
@@ -581,6 +592,8 @@ class Engine:
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
+                if writer is not None and ended and self._stays():
+                    finished |= self._final_state.keep_for(writer)
                 failure = Failure(Kind.LEFT) if ended else exit_failure(self.settings.group_rank)
                 how = "left" if failure.kind is Kind.LEFT else describe_exit() + where
                 if failure.error:
@@ -597,6 +610,12 @@ class Engine:
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.
                 replica.remove()
             self.opened.close()
+
+    def _stays(self) -> bool:
+        """Return whether this peer waits for the writer. Only a launcher promises a restart."""
+        is_current = self.writer.committed or self.script.exit is Exit.COMPLETED
+        is_member = not (self.driver.is_local or self.step.started or self.standing.is_left_out())
+        return is_current and is_member and bool(launch_pipe()[0])
 
     def _own_debt(self) -> QuorumMember | None:
         """Return this start of the replica if its launcher will tell the job how the script has exited."""

@@ -43,6 +43,8 @@ class Succession:
         self._num_questions = 0
         self._refused_at: Version | None = None
         """The state that this rank held when the script was last told that it does not succeed the writer."""
+        self._chosen_at: Version | None = None
+        """The state that this rank held when the script was last told that it does."""
         self._left_to: tuple[Version, QuorumMember] | None = None
         """The state and the writer when the script was first told not to save after its loop."""
 
@@ -75,15 +77,21 @@ class Succession:
 
     def _answer(self, succeeds: bool) -> bool:
         self._refused_at = None if succeeds else self._step.rank.held
-        if not succeeds:
-            self.note_refusal()
+        self.note_answer(succeeds=succeeds)
         return succeeds
 
-    def note_refusal(self) -> None:
-        """Record that the script was told not to save. After its loop, it may have passed its final save."""
+    def note_question(self) -> None:
+        """Record on a rank other than the first what that one is told at the same place in the script."""
+        if not self._writer.saves:
+            self.note_answer(succeeds=self._is_next())
+
+    def note_answer(self, *, succeeds: bool) -> None:
+        """Record what the script was told. After its loop, a refusal may make it pass its final save."""
         held = self._step.rank.held
         is_first = self._left_to is None or self._left_to[0] != held
-        if is_first and not self._script.is_running and (writer := self._other_writer()):
+        if succeeds:
+            self._chosen_at = held
+        elif is_first and not self._script.is_running and (writer := self._other_writer()):
             self._left_to = held, writer
 
     def writer_at_end(self) -> QuorumMember | None:
@@ -93,13 +101,15 @@ class Succession:
         """
         if self._left_to is not None and self._left_to[0] == self._step.rank.held:
             return self._left_to[1]
-        return None if self._writer.saves else self._other_writer()
+        has_saved = self._writer.saves or self._chosen_at == self._step.rank.held
+        return None if has_saved else self._other_writer()
 
     def _other_writer(self) -> QuorumMember | None:
         quorum = self._step.quorums.quorum
         if quorum is None or not self._step.rank.role.may_save:
             return None
-        first = quorum.entry(self._writer.round[0]) if self._writer.round else quorum.members[0]
+        name = self._step.rank.repeater or next(iter(self._writer.round), "")
+        first = quorum.entry(name) if name else quorum.members[0]
         return None if first is None or first.replica_id == self._step.rank.replica_id else first
 
     def _is_next(self) -> bool:

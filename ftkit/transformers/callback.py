@@ -23,7 +23,7 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import is_sharded
 from ftkit.frameworks.trainings import settings_of_training
-from ftkit.manager import Manager
+from ftkit.manager import Manager, note_final_hooks
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
@@ -193,7 +193,10 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Decide together with the other replicas which one saves the final model."""
-        self._running().end_training()
+        call = self._running()
+        if self.manager is not None:
+            note_final_hooks(self.manager)
+        call.end_training()
 
 
 def _set_up_first(on_init_end: Callable[..., Any]) -> Callable[..., Any]:

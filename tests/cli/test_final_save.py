@@ -37,7 +37,7 @@ def wait_for(condition):
 
 def reach(here):
     if here == point and is_victim:
-        if "save" in point and "after shutdown" not in options:
+        if "save" in point and {"after shutdown", "saves"}.isdisjoint(options):
             wait_for(passed.exists)
         if "peer ends first" in options:
             time.sleep(8)  # The peer waits five seconds for a last comparison.
@@ -54,7 +54,8 @@ def save():
             reach("in the save")
             file.write(data.getvalue()[100:])
         reach("after the save")
-    passed.touch()
+    if me != "trainer-0":
+        passed.touch()
 
 def steps():
     while manager.current_step() < 3:
@@ -64,8 +65,10 @@ for _ in steps() if "own loop" in options else manager.steps(3):
     optimizer.zero_grad()
     replica(torch.ones(1, 1)).sum().backward()
     optimizer.step()
-    if optimizer.committed:
+    if optimizer.committed and not manager.settings.group_rank:
         print("trained", manager.current_step())
+if "saves" in options:
+    manager.save_checkpoint()
 reach("after the loop")
 if "edits" in options:
     model.weight.data *= 2
@@ -75,15 +78,15 @@ save()
 if me != "trainer-0" and "after shutdown" not in options and "peer ends first" not in options:
     wait_for(manager.errored)  # The peer evaluates until it knows of the death.
 if "averages" in options:
-    ftkit.average_metrics(manager, {"loss": 1.0})
+    manager.average_metrics({"loss": 1.0})
 if "logs" in options and manager.writer:
     print("done")
 """
 
 
-def is_complete(folder: Path, weight: float = -NUM_STEPS) -> bool:
+def is_complete(folder: Path, weight: float = -NUM_STEPS, name: str = "final") -> bool:
     try:
-        return bool(torch.load(folder / "final.pt")["weight"].item() == weight)
+        return bool(torch.load(folder / f"{name}.pt")["weight"].item() == weight)
     except (OSError, RuntimeError):
         return False
 
@@ -102,31 +105,66 @@ def state_of(job: tuple[str, ...]) -> str:
         return overview(etcd, job[3]).state
 
 
+def launch(
+    start: Start, folder: Path, job: tuple[str, ...], point: str, options: str, *flags: object
+) -> Running:
+    script = write(folder / "train.py", SCRIPT)
+    return start("launch", "--groups", 2, *job, *FAST, *flags, "--", script, point, *options.split(","))
+
+
+STORES = ("--checkpoint-dir", "saved")
+
+
 @pytest.mark.parametrize(
-    ("point", "options"),
+    ("point", "options", "flags"),
     [
-        case("before the save", "", is_slow=True),
-        case("in the save", "averages,logs"),
-        case("in the save", "own loop,logs"),
-        case("in the save", "peer ends first"),
-        case("in the save", "after shutdown", is_slow=True),
+        case("after the loop", "", ()),
+        case("before the save", "", ()),
+        case("in the save", "", (), is_slow=True),
+        case("after the save", "", ()),
+        case("in the save", "averages,logs", ()),
+        case("in the save", "own loop,logs", ()),
+        case("in the save", "peer ends first", ()),
+        case("in the save", "", ("--min-replicas", 2)),
+        case("in the save", "", ("--groups", 5)),
+        case("in the save", "averages", ("--nproc-per-group", 2)),
+        case("in the save", "", STORES),
+        case("in the save", "edits", STORES),
+        case("in the save", "own loop", STORES),
+        case("in the save", "own loop,saves", (*STORES, "--groups", 1)),
+        case("in the save", "after shutdown", (*STORES, "--min-replicas", 2), is_slow=True),
+        case("in the save", "after shutdown", (*STORES, "--groups", 1)),
     ],
 )
-def test_a_launch_fails_if_nobody_has_the_state_to_save(
-    start: Start, tmp_path: Path, job: tuple[str, ...], point: str, options: str
+def test_the_restarted_writer_saves_the_final_state(
+    start: Start, tmp_path: Path, job: tuple[str, ...], point: str, options: str, flags: tuple[object, ...]
 ) -> None:
-    """Exit code 0 would tell the user that the model is in its file."""
-    script = write(tmp_path / "train.py", SCRIPT)
-    run = start("launch", "--groups", 2, *job, *FAST, "--", script, point, *options.split(","))
+    """It gets that state from a peer or a checkpoint, and trains nothing again."""
+    run = launch(start, tmp_path, job, point, options, *flags)
+    assert run.wait(200) == 0, run.text
+    assert (tmp_path / "killed").exists()
+    assert is_complete(tmp_path, -NUM_STEPS * (2 if "edits" in options else 1))
+    assert len([line for line in run.out if "trainer-0" in line and line.endswith("trained 1")]) == 1
+    assert state_of(job) == "finished"
+
+
+@pytest.mark.parametrize("options", [case("after shutdown", is_slow=True), case("edits")])
+def test_a_launch_fails_if_nobody_has_the_state_to_save(
+    start: Start, tmp_path: Path, job: tuple[str, ...], options: str
+) -> None:
+    """The peer has left the job or changed its weights. Exit code 0 would say that the model is saved."""
+    run = launch(start, tmp_path, job, "in the save", options)
     assert run.wait(200), run.text
     assert "the rest of the script has failed on trainer-0" in run.text
     assert run.out.count("[trainer-0] trained 1") == 1
     assert state_of(job) == "stopped"
 
 
-@pytest.mark.parametrize("options", [case("after shutdown,host", is_slow=True)])
-def test_a_scheduler_learns_of_a_save_that_was_lost_with_its_host(
-    start: Start, tmp_path: Path, job: tuple[str, ...], options: str
+@pytest.mark.parametrize(
+    ("options", "code"), [case("host", 0), case("after shutdown,host", FINAL_EXIT, is_slow=True)]
+)
+def test_a_save_that_is_lost_with_its_host_is_repeated_or_reported(
+    start: Start, tmp_path: Path, job: tuple[str, ...], options: str, code: int
 ) -> None:
     """No process is left there to record the failure, so only a record of success may count."""
     script = write(tmp_path / "train.py", SCRIPT)
@@ -141,9 +179,9 @@ def test_a_scheduler_learns_of_a_save_that_was_lost_with_its_host(
     writer.signal(signal.SIGSTOP)
     os.kill(int(killed.read_text()), signal.SIGKILL)
     writer.signal(signal.SIGKILL)
-    assert run("trainer-0").wait(100) == FINAL_EXIT
+    assert run("trainer-0").wait(100) == code
     assert peer.wait(100) == 0
-    assert state_of(job) == "stopped"
+    assert (state_of(job), is_complete(tmp_path)) == (("stopped", False) if code else ("finished", True))
 
 
 @pytest.mark.slow
@@ -158,3 +196,143 @@ def test_a_restart_after_a_complete_save_exits_with_0(
         assert state_of(job) == "finished"
     assert "nothing is left to do" in run.text
     assert is_complete(tmp_path)
+
+
+DIES_ONCE = """
+import pathlib, torch, ftkit
+
+def save(name, weight):
+    if name == "first" and not pathlib.Path("killed").exists():
+        pathlib.Path("killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    torch.save({"weight": weight.detach()}, f"{name}.pt")
+
+def net():
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    return model
+"""
+TWO_TRAININGS = """
+for name in ("first", "second"):
+    model = net()
+    with ftkit.Manager() as manager:
+        replica, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=1.0))
+        for _ in manager.steps(3):
+            optimizer.zero_grad()
+            replica(torch.ones(1, 1)).sum().backward()
+            optimizer.step()
+        if sys.argv[1] == "inside" and manager.writer:
+            save(name, model.weight)
+        while name == "first" and sys.argv[1] == "inside" and not pathlib.Path("killed").exists():
+            time.sleep(0.01)
+    if sys.argv[1] == "outside" and manager.writer:
+        save(name, model.weight)
+"""
+
+
+@pytest.mark.parametrize(
+    ("place", "flags", "is_saved"),
+    [
+        case("inside", (), True),
+        case("inside", STORES, True),
+        case("outside", STORES, True, is_slow=True),
+        case("outside", (), False),
+    ],
+)
+def test_a_later_training_does_not_hide_a_lost_save(
+    start: Start, tmp_path: Path, job: tuple[str, ...], place: str, flags: tuple[object, ...], is_saved: bool
+) -> None:
+    """The peer goes on to the second training, whose end says nothing about the first model."""
+    script = write(tmp_path / "train.py", DIES_ONCE + TWO_TRAININGS)
+    words = "--groups", 2, *job, *FAST, *flags
+    run = start("launch", *words, "--", script, place, env={"FTKIT_JOIN_TIMEOUT": "60" if is_saved else "10"})
+    assert (run.wait(200) == 0) == is_saved, run.text
+    assert is_complete(tmp_path, name="first") == is_saved
+
+
+FRONT_ENDS = {
+    "lightning": """
+import lightning
+from ftkit.lightning import FtkitStrategy
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = net()
+    def training_step(self, batch, index):
+        return self.net(batch).mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1.0)
+    def on_train_end(self):
+        if sys.argv[1] == "inside" and self.trainer.is_global_zero:
+            save("first", self.net.weight)
+
+module = Module()
+trainer = lightning.Trainer(
+    strategy=FtkitStrategy(), accelerator="cpu", max_epochs=1, logger=False, enable_checkpointing=False
+)
+trainer.fit(module, torch.utils.data.DataLoader(torch.ones(6, 1)))
+if sys.argv[1] == "outside" and trainer.is_global_zero:
+    save("first", module.net.weight)
+""",
+    "transformers": """
+import transformers
+from ftkit.transformers import FtkitCallback
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = net()
+    def forward(self, x):
+        return {"loss": self.net(x).mean()}
+
+class Saves(transformers.TrainerCallback):
+    def on_train_end(self, args, state, control, **more):
+        if sys.argv[1] == "inside" and state.is_world_process_zero:
+            save("first", model.net.weight)
+
+model = Model()
+arguments = transformers.TrainingArguments(
+    "out", num_train_epochs=1, per_device_train_batch_size=1, optim="sgd", learning_rate=1.0, use_cpu=True,
+    lr_scheduler_type="constant", max_grad_norm=0, save_strategy="no", report_to=[],
+)
+data = [{"x": torch.ones(1)}] * 6
+trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Saves(), FtkitCallback()])
+trainer.train()
+if sys.argv[1] == "outside" and trainer.is_world_process_zero():
+    save("first", model.net.weight)
+""",
+    "accelerate": """
+from ftkit.accelerate import Accelerator
+
+accelerator = Accelerator(cpu=True)
+model = net()
+loader = torch.utils.data.DataLoader(torch.ones(6, 1))
+replica, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=1.0), loader)
+for _ in accelerator.manager.epochs(1):
+    for batch in loader:
+        optimizer.zero_grad()
+        accelerator.backward(replica(batch).mean())
+        optimizer.step()
+if sys.argv[1] == "inside" and accelerator.is_main_process:
+    save("first", model.weight)
+accelerator.wait_for_everyone()
+accelerator.end_training()
+if sys.argv[1] == "outside" and accelerator.is_main_process:
+    save("first", model.weight)
+""",
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("place", "flags"), [("inside", ()), ("outside", STORES)])
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_the_restarted_writer_saves_under_a_framework(
+    start: Start, tmp_path: Path, job: tuple[str, ...], front_end: str, place: str, flags: tuple[object, ...]
+) -> None:
+    """The adapters choose the writer and leave the job at places of their own."""
+    pytest.importorskip(front_end)
+    script = write(tmp_path / "train.py", DIES_ONCE + FRONT_ENDS[front_end])
+    run = start("launch", "--groups", 2, *job, *FAST, *flags, "--", script, place)
+    assert run.wait(200) == 0, run.text
+    assert is_complete(tmp_path, name="first"), run.text

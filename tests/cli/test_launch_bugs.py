@@ -76,7 +76,10 @@ def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
     run = start("launch", "--groups", groups, "--min-replicas", groups, *job, *more, *FAST, "--", script)
     assert run.wait(100), run.text
     assert run.out.count("[trainer-0] trained 0") == 1
-    assert "the rest of the script has failed on trainer-0" in run.text
+    if saves:  # The restarts load the final checkpoint, and run into the same bug.
+        assert "failed 4 times in a row with the same exception" in run.text
+    else:
+        assert "the rest of the script has failed on trainer-0" in run.text
 
     def answer(*words: object) -> Any:
         assert main([*map(str, words), "--json", *job]) == 0

@@ -74,5 +74,6 @@ def _expected(spec: Spec, last_faults: Sequence[Fault]) -> list[str]:
         "but the rest of the script has failed on": loses_writer_at_break,
         # With a checkpoint, the same restart runs the end of the script instead of raising that error.
         "a run that broke out of the loop early": loses_writer_at_break and has_saves,
+        "because the peers have finished this training": loses_writer_at_break and has_saves,
     }
     return [words for words, holds in conditions.items() if holds]

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.ending import merge_ends
+from ftkit.core.failures import failure_after_training
 from ftkit.core.hang import HangAction, HangDetector
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
 from ftkit.core.protocol import Protocol
@@ -23,7 +25,7 @@ from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
 from tests.simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
 from tests.simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
-from tests.simulation.world import Pipe
+from tests.simulation.world import Pipe, Violation
 
 if TYPE_CHECKING:
     from tests.simulation.replica import Replica
@@ -230,7 +232,7 @@ class Keeper:
             self.group.goodbyes[place] = message
             goodbye = self.group.goodbye()
             if goodbye is not None:
-                self.hear(goodbye)
+                self.hear(msgspec.structs.replace(goodbye, owed_by=self.group.goodbyes[0].owed_by))
         else:
             self.group.hear(place, message)  # type: ignore[arg-type]
             self._hand_on()
@@ -282,7 +284,16 @@ class Keeper:
             if not self.replica.machine_frozen:
                 self.hear(ev.Tick())
 
+    def _check_debt(self) -> None:
+        """Check I24 for a replica that is told that the job has finished."""
+        writer = self.replica.job.unsaved_by
+        is_writer = writer is not None and writer.replica_id == self.name
+        if is_writer and not failure_after_training(self.machine.seen, self.name):
+            raise Violation("I24", f"{self.name} exits with 0, although its final save has failed")
+
     def _carry_out(self, effect: ev.Effect) -> None:
+        if effect == ev.Leave("finished"):
+            self._check_debt()
         if isinstance(effect, ev.Hold) and effect.record is None:
             self._request(self._withdraw, self._withdrawn)
         elif isinstance(effect, ev.Hold):
@@ -391,7 +402,8 @@ class Keeper:
         if effect.abort is not None:
             self._put_abort(effect.abort)
         if effect.finished is not None:
-            etcd.put("finished", msgspec.structs.replace(effect.finished, time=TODAY + self.world.now))
+            own = msgspec.structs.replace(effect.finished, time=TODAY + self.world.now)
+            etcd.put("finished", merge_ends(etcd.get("finished"), own))
         if self.lease is not None:
             etcd.revoke(self.lease)
         return "gone"

@@ -7,7 +7,7 @@ from typing import Any
 
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
-from ftkit.core.model import FRESH, Policy, Quorum, Version
+from ftkit.core.model import FRESH, Policy, Quorum, QuorumMember, Version
 from tests.simulation.checks import Checks
 from tests.simulation.fake_etcd import FakeEtcd
 from tests.simulation.group import Group, Luck
@@ -53,6 +53,8 @@ class Job:
         """The length of the script's loop; 0: it has no end."""
         self.final_save_fails = False
         """Whether the next writer that reaches the end of its loop dies there."""
+        self.unsaved_by: QuorumMember | None = None
+        """The writer that has died in that way."""
         self.overshoot = 0
         """The number of extra steps that a replica attempts if it joined in the middle of training."""
         self.saved: tuple[Version, int] | None = None

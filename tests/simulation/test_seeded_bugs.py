@@ -190,6 +190,11 @@ def only_the_writer_records_the_end(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("ftkit.core.judge.unconfirmed_end", lambda seen: None)
 
 
+def a_peer_settles_what_the_writer_owes(patch: pytest.MonkeyPatch) -> None:
+    """A writer that has died in its final save takes a peer's record of the end for a success."""
+    patch.setattr("ftkit.core.failures.debtor", lambda end, departed: None)
+
+
 def a_refusal_is_a_proof_of_death(patch: pytest.MonkeyPatch) -> None:
     """The members give up the newest state as soon as its only holder refuses a connection."""
     reason = quorum.exit_reason
@@ -758,6 +763,11 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (
         only_the_writer_records_the_end,
         "I11",
+        scripted(num_replicas=2, expected_replicas=2, num_steps=20, expect="failed save"),
+    ),
+    (
+        a_peer_settles_what_the_writer_owes,
+        "I24",
         scripted(num_replicas=2, expected_replicas=2, num_steps=20, expect="failed save"),
     ),
 ]

@@ -774,19 +774,25 @@ class Process:
         assert plan is not None, "it has trained"
         if plan.replica_rank == 0 and self.replica.job.final_save_fails:
             self.replica.job.final_save_fails = False
+            self.replica.job.unsaved_by = rank.quorum.members[0]
             self.replica.crash()
             return
+        owed_by = self.replica.job.unsaved_by  # A peer that knows of that death records the end.
         tells = (
             not self._num_discarded
             and rank.role.may_save
-            and (plan.replica_rank == 0 or rank.outlasts_writer)
+            and (plan.replica_rank == 0 or rank.outlasts_writer or (owed_by and self.world.chance(0.5)))
         )
         self._end_task()
         self.cut()
         rank.phase, rank.quorum = Phase.LEAVING, None
         since = rank.trains_since or 0
         self.goodbye = ev.Goodbye(
-            version=rank.version, finished=tells, reached_end=not self._num_discarded, trains_since=since
+            version=rank.version,
+            finished=bool(tells),
+            reached_end=not self._num_discarded,
+            trains_since=since,
+            owed_by=owed_by,
         )
         self.world.say(self.name, "reaches the end of its script at %s", rank.version)
         self.tell(self.goodbye)

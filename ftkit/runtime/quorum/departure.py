@@ -11,10 +11,12 @@ from typing import NoReturn
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
+from ftkit.core.failures import describe_debt
 from ftkit.core.model import QuorumMember
 from ftkit.core.rank import FINISHED, ITERATION_S, GiveUpReason, Phase
 from ftkit.errors import (
     AlreadyFinished,
+    FailedAfterTraining,
     GroupError,
     Left,
     ReplicaSick,
@@ -169,6 +171,8 @@ class Departure:
             if why != FINISHED:
                 for feature in self._features:
                     feature.before_exit(ended=self.finished)
+            elif self._rank.repeats_end:  # Its loop does not end, so it never reaches the code that saves.
+                self.fail_after_training()
             self.say_goodbye(planned=self._rank.planned, finished=self.finished)
             if why == FINISHED:
                 logger.warning(
@@ -179,6 +183,14 @@ class Departure:
                 raise AlreadyFinished(0)
             logger.info("left the job at step %d: %s", self._rank.version.step, why)
         raise Left(f"left the job gracefully ({why})")
+
+    def fail_after_training(self) -> NoReturn:
+        """Stop a restarted writer that cannot run the code after its loop with the final state."""
+        quorum = self._rank.quorum
+        step = (quorum and quorum.finished_at) or self._rank.version.step
+        why = describe_debt(step, self._settings.replica_id)
+        self.give_up(FailedAfterTraining, "it cannot repeat the code after its loop")
+        raise FailedAfterTraining(why)
 
     def give_up(self, error: type[Exception], why: str) -> None:
         """Tell the keeper that this replica is about to raise `error`. All ranks do so, so none is named."""
@@ -203,7 +215,8 @@ class Departure:
         `reached_end` only keeps such a replica from training again from step 0. Neither is recorded unless
         the final state is stored (invariant C5). `owed_by` is the writer that may have yet to save.
         """
-        if self._features.any_has(SaveStatus.LACKS_RESULT):
+        is_stored = self._rank.repeats_end  # A restarted writer has loaded the final state.
+        if self._features.any_has(SaveStatus.LACKS_RESULT) and not is_stored:
             finished = reached_end = False
         self._progress.mark(StepPhase.LEAVING)
         self.record("left")

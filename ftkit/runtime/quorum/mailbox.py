@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from ftkit import errors
 from ftkit.core import events as ev
+from ftkit.core.ending import PeerDuty
 from ftkit.core.model import newest_quorums
 from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
@@ -68,6 +69,10 @@ class Mailbox:
         """
         self.graceful_end = 0
         """The id of the last quorum that has ended because members have left it as planned."""
+        self.stay: PeerDuty | None = None
+        """How this rank's wait for the writer has ended."""
+        self.owed_step: int | None = None
+        """The last step of a skipped training whose result this replica has yet to save."""
         self.gone = False
         self._last_word = time.monotonic()
         """The time of the last response from etcd. The value survives a restart of the keeper process."""
@@ -117,7 +122,10 @@ class Mailbox:
                 error = getattr(errors, message.error, FtkitError)(message.message)
                 if isinstance(error, Overtaken):
                     error.user_data = message.user_data
+                    self.owed_step = message.owed_step
                 self._end(error)
+            elif isinstance(message, msg.StayOver):
+                self.stay = message.outcome
             elif isinstance(message, msg.Gone):
                 self.gone = True
             elif isinstance(message, ev.AbortWork) and message.graceful:

@@ -14,10 +14,15 @@ class Writer:
     def __init__(self, step: TrainingStep, standing: Standing) -> None:
         self._rank = step.rank
         self._standing = standing
-        self.committed = self.saves = False
-        """Whether the replicas accepted the last step, and whether this group should save it."""
+        self.committed = self._is_chosen = False
+        """Whether the replicas accepted the last step, and whether this group was chosen to save it."""
         self.round: Sequence[str] = ()
         """In local training, the members of the last round, if this group was among them."""
+
+    @property
+    def saves(self) -> bool:
+        """Whether this group should save. A restarted writer keeps the duty that its last start has left."""
+        return self._rank.repeats_end if self._rank.repeater else self._is_chosen
 
     @property
     def has_trained(self) -> bool:
@@ -30,19 +35,19 @@ class Writer:
         This cannot wait, because the first member of the next quorum may have yet to heal.
         """
         self.committed = committed
-        self.saves = committed and self._standing.participating_rank() == 0
+        self._is_chosen = committed and self._standing.participating_rank() == 0
 
     def choose(self) -> None:
         """Let the first member save, even if no step was committed since a resume."""
-        self.saves = self._rank.role.may_save and self._standing.participating_rank() == 0
+        self._is_chosen = self._rank.role.may_save and self._standing.participating_rank() == 0
 
     def take_over(self) -> None:
         """Let this group save until the next step. All its ranks must make this call."""
-        self.saves = True
+        self._is_chosen = True
 
     def resign(self) -> None:
         """Keep this group from saving until it is chosen again."""
-        self.saves = False
+        self._is_chosen = False
 
     def records_end(self) -> bool:
         """Return whether this group records the end of the training, possibly for a writer that is lost."""
