@@ -39,6 +39,16 @@ x-etcd: &etcd
     timeout: 5s
     retries: 30
 
+# The first container writes a random token into the volume, and `ln` fails in the others, so all read the same one.
+x-with-token: &with-token |
+  if [ -z "$$FTKIT_TOKEN" ]; then
+    new=$$(mktemp /checkpoints/.token.XXXXXX) && head -c 30 /dev/urandom | base64 >"$$new" &&
+      ln "$$new" /checkpoints/.token 2>/dev/null
+    rm -f "$$new"
+    export FTKIT_TOKEN="$$(cat /checkpoints/.token)"
+  fi
+  exec "$$@"
+
 x-ftkit: &ftkit
   image: ftkit:latest
   # Only the service `dashboard` builds the image. Several builds under one tag would replace each other.
@@ -51,8 +61,7 @@ x-ftkit: &ftkit
     # After training has finished, new trainers exit at once. To train again, run `down -v`.
     # To train longer, export FTKIT_RUN_ID=2 and a larger STEPS.
     FTKIT_RUN_ID: ${FTKIT_RUN_ID:-}
-    # The replicas authenticate each other with this token. If it is empty, the first replica generates a token and
-    # stores it in etcd, where any client can read it. To set your own: export FTKIT_TOKEN=$(openssl rand -hex 16)
+    # The replicas authenticate each other with this token. If it is empty, the entrypoint provides one.
     FTKIT_TOKEN: ${FTKIT_TOKEN:-}
     FTKIT_MIN_REPLICAS: ${FTKIT_MIN_REPLICAS:-1}
     # The first step waits up to a minute for all three trainers. Later steps need only FTKIT_MIN_REPLICAS.
@@ -122,6 +131,7 @@ x-ftkit: &ftkit
 
 x-trainer: &trainer
   <<: *ftkit
+  entrypoint: [sh, -c, *with-token, sh]
   # 2000 steps of at least 0.1 s leave a few minutes in which to inject faults.
   command:
     - python
@@ -230,7 +240,7 @@ services:
   ftkit:
     <<: *ftkit
     profiles: [tools]
-    entrypoint: [ftkit]
+    entrypoint: [sh, -c, *with-token, sh, ftkit]
     command: [status]
 
 volumes:

@@ -3,6 +3,7 @@
 Start a separate launcher for each replica, because `ft_launcher` restarts all its ranks when one fails:
 
     export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_JOB=llm-7 FTKIT_REPLICA_ID=trainer-$SLURM_PROCID
+    export FTKIT_TOKEN=$(cat ~/ftkit-token)
     export FTKIT_EXPECTED_REPLICAS=$SLURM_NTASKS
     ft_launcher --standalone --nproc-per-node 1 --max-restarts 10 --ft-rank-section-timeouts forward:60 \\
         nvidia_resiliency.py

@@ -4,7 +4,7 @@
     python examples/train_lm.py --planned-world-size 6                       one process runs six batches
     ftkit launch --groups 3 -- examples/train_lm.py --planned-world-size 6   three replicas run two each
     ftkit launch --groups 3 -- examples/train_lm.py --sync-every 50          DiLoCo, with rounds of 50 steps
-    export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a                one of four, under torchrun:
+    export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a FTKIT_TOKEN=…  one of four, under torchrun:
     torchrun --nproc-per-node 2 examples/train_lm.py --planned-world-size 8  (add --shard for FSDP2)
 
 Read `train` first, which has the recommended loop. You can kill one of several groups at any moment. The

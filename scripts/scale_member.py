@@ -58,7 +58,7 @@ class Crowd:
     def __init__(self, pipe: Connection, setup: dict[str, Any]) -> None:
         self._pipe = pipe
         self.url = str(setup["etcd"])
-        self.keys = JobKeys(setup["job"])
+        self.keys = JobKeys(setup["job"], "the token of this simulation")
         self.ttl_s = int(setup["lease_ttl"])
         self.per_connection = int(setup["per_connection"])
         self.policy = Policy(min_replicas=setup["min_replicas"])

@@ -248,9 +248,11 @@ class Here:
         service = service or name
         words = [self.place(service, word) for word in command(service)]
         programs = {"/usr/local/bin/etcd": str(find_etcd()), "python": sys.executable}
+        entrypoint = [self.place(service, filled_in(one)) for one in SERVICES[service].get("entrypoint", [])]
+        (self.folder / "checkpoints").mkdir(exist_ok=True)
         with self.log(name).open("ab") as output:
             self.processes[name] = subprocess.Popen(
-                [programs[words[0]], *words[1:]],
+                [*entrypoint, programs[words[0]], *words[1:]],
                 env={**self.variables(service), **({"FTKIT_REPLICA_ID": name} if name != service else {})},
                 cwd=ROOT,
                 stdin=subprocess.DEVNULL,
@@ -290,7 +292,7 @@ class Here:
 
     def status(self) -> dict:
         """Run the service `ftkit` as `docker compose run --rm ftkit status --json` would."""
-        assert (SERVICES["ftkit"]["entrypoint"], SERVICES["ftkit"]["command"]) == (["ftkit"], ["status"])
+        assert (SERVICES["ftkit"]["entrypoint"][-1], SERVICES["ftkit"]["command"]) == ("ftkit", ["status"])
         words = [sys.executable, "-m", "ftkit.cli.main", "status", "--json"]
         answer = subprocess.run(
             words, env=self.variables("ftkit"), capture_output=True, check=True, timeout=30

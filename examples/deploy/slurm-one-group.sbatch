@@ -10,7 +10,15 @@ export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share 
 export FTKIT_SNAPSHOT_DIR=/dev/shm/ftkit-$SLURM_JOB_ID  # four times the node's state, within --mem
 export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
 export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
-# On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
+
+# All nodes need the same secret. Unless you export one, the first task writes it to a file that only you can read.
+if [[ -z $FTKIT_TOKEN ]]; then
+    file=$PWD/checkpoints/.token-$UID
+    mkdir -p "$PWD/checkpoints" && new=$(mktemp "$file.XXXXXX") && head -c 30 /dev/urandom | base64 >"$new" &&
+        ln "$new" "$file" 2>/dev/null  # This fails if another task was faster.
+    rm -f "$new"
+    export FTKIT_TOKEN=$(cat "$file")
+fi
 
 trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
 

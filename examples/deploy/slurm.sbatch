@@ -9,6 +9,15 @@ export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
 export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
 
+# All nodes need the same secret. Unless you export one, the first task writes it to a file that only you can read.
+if [[ -z $FTKIT_TOKEN ]]; then
+    file=$PWD/checkpoints/.token-$UID
+    mkdir -p "$PWD/checkpoints" && new=$(mktemp "$file.XXXXXX") && head -c 30 /dev/urandom | base64 >"$new" &&
+        ln "$new" "$file" 2>/dev/null  # This fails if another task was faster.
+    rm -f "$new"
+    export FTKIT_TOKEN=$(cat "$file")
+fi
+
 trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
 
 # Some versions of srun do not inherit --cpus-per-task.

@@ -23,6 +23,7 @@ from ftkit.cli.flags import add_json
 from ftkit.cli.storage_checks import storage_finding
 from ftkit.config import FIELDS, Settings, child_environment
 from ftkit.config import add_arguments as add_settings
+from ftkit.config.token import HOW_TO_SET, require_token
 from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError
 
@@ -82,6 +83,7 @@ def _all(args: argparse.Namespace) -> Iterator[Diagnosis]:
             yield fail("settings", str(error), advice)
         else:
             yield _settings(settings)
+            yield from _token(settings)
             yield from etcd_findings(settings, named=names_etcd(args))
             yield storage_finding(settings.checkpoint_dir)
             yield from machine(settings)
@@ -98,6 +100,13 @@ def _settings(settings: Settings) -> Diagnosis:
         f"consistent: lease {settings.lease_ttl} s < outage grace {settings.outage_grace:g} s < takeover "
         f"{settings.takeover_after:g} s; timeout {settings.timeout:g} s{source}",
     )
+
+
+def _token(settings: Settings) -> Iterator[Diagnosis]:
+    try:
+        require_token(settings)
+    except ConfigError as error:
+        yield fail("token", str(error).removesuffix(f". {HOW_TO_SET}"), HOW_TO_SET)
 
 
 def _print(finding: Diagnosis) -> None:

@@ -31,6 +31,7 @@ from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, 
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.secrecy import without_secrets
+from ftkit.config.token import require_token
 from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
@@ -184,6 +185,7 @@ def run(args: argparse.Namespace) -> int:
     need_gpus(environ, spec.num_groups, spec.devices_per_group)
     if spec.log_dir is not None:
         spec.log_dir.mkdir(parents=True, exist_ok=True)
+    require_token(settings)
     environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups

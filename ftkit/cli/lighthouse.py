@@ -2,12 +2,15 @@
 
 The command takes that program's flags, and runs until it is stopped. Its data lasts as long as it does. Like
 torchft's lighthouse, it admits everyone who can reach its port, so use it only on a private network.
+
+The `export` line that it prints has a new token for the job, unless `FTKIT_TOKEN` is set already.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
+import secrets
 import signal
 import socket
 import sys
@@ -17,6 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlencode
 
+from ftkit.config import is_set
 from ftkit.config.torchft import DIRECTORY
 from ftkit.config.values import WILDCARDS
 from ftkit.errors import ConfigError, EtcdUnavailable
@@ -63,7 +67,8 @@ def run(args: argparse.Namespace) -> int:
             settings = ", ".join(f"{name}={value}" for name, value in options.items())
             print(f"etcd is ready, and the replicas get {settings}. Before torchrun, run:", file=sys.stderr)
             path = f"{DIRECTORY}${{PYTHONPATH:+:$PYTHONPATH}}"
-            print(f"export TORCHFT_LIGHTHOUSE=http://{address} PYTHONPATH={path}", flush=True)
+            token = "" if is_set("token") else f" FTKIT_TOKEN={secrets.token_hex(32)}"
+            print(f"export TORCHFT_LIGHTHOUSE=http://{address} PYTHONPATH={path}{token}", flush=True)
             assert server.process is not None, "it has started"
             code = server.process.wait()
             raise EtcdUnavailable(f"etcd has exited with code {code}: {server.last_words()}")

@@ -52,10 +52,12 @@ from ftkit.config import (
     is_set,
 )
 from ftkit.config import add_arguments as add_settings
+from ftkit.config.addresses import is_this_host
 from ftkit.config.environment import cleaned
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, run_of
 from ftkit.config.secrecy import without_secrets
 from ftkit.config.settings import given
+from ftkit.config.token import host_token, missing_token, require_token
 from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import (
     DEFAULT_PORT,
@@ -197,6 +199,9 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
     settings = _settings(args, place, has_spares)
     spec = _spec(args, settings, place, environ, node=node, in_place=in_place, has_spares=has_spares)
     rendezvous = _rendezvous(args, settings, place, spec) if spec.nodes > 1 else None
+    require_token(settings)
+    if rendezvous is not None and not settings.token:
+        _require_one_host(settings.master_addr or "", environ, say)
     nproc = spec.num_groups * spec.num_ranks
     where = (
         f" on node {node} of {spec.nodes}" if spec.nodes > 1 and not (has_spares or args.is_dynamic) else ""
@@ -211,11 +216,6 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         )
     if settings.embedded and "SLURM_ARRAY_TASK_ID" in environ and not args.standalone:
         say("this task of the array is a job of its own; pass --etcd if the tasks are replicas of one job")
-    if rendezvous is not None and not settings.token:
-        say(
-            "FTKIT_TOKEN is not set, so anyone who can connect to this group's nodes can pose as one of "
-            "them; see SECURITY.md"
-        )
     if spec.logs is not None and spec.logs.folder is not None:
         say(f"the ranks' log files are in {spec.logs.folder}")
     if not (spec.run_id or settings.embedded) and "KUBERNETES_SERVICE_HOST" in environ:
@@ -255,6 +255,16 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
         places = Places(settings, spec.run_id, spec.nodes) if has_spares else None
         console = Console(sys.stdout, colour=False, width=spec.label_width)
         return Launcher(context, spec, shared, console, rendezvous, places).run()
+
+
+def _require_one_host(first_host: str, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
+    """Refuse a group without a token that is known to span hosts. Anyone could pose as one of its nodes."""
+    if not is_this_host(first_host):
+        raise missing_token(f"the group's first node, {first_host}, is not this host")
+    if environ.get("SLURM_STEP_NUM_NODES", "1") != "1":
+        raise missing_token("srun has started this command on several hosts")
+    if not is_loopback(first_host):
+        say("FTKIT_TOKEN is not set, so only nodes on this host can join this group")
 
 
 def _command(text: str) -> str:
@@ -477,7 +487,7 @@ def _access(settings: Settings, run_id: str, replica_id: str) -> Access:
     # Groups whose first nodes share a host need different ports, and must never join each other.
     group = f"{settings.job}\n{run_id}\n{replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    key = group + f"{VERSION}\n{settings.token or ''}".encode()
+    key = group + f"{VERSION}\n{settings.token or host_token()}".encode()
     return Access(port, key, Names(settings.job, run_id, replica_id))
 
 

@@ -122,6 +122,11 @@ def is_assigned(host: str) -> bool:
     return True
 
 
+def is_this_host(host: str) -> bool:
+    """Return whether a host name or an IP address belongs to this host."""
+    return values.is_loopback(host) or host == socket.gethostname() or bool(_matches(host, alone=True))
+
+
 def check_gloo_interfaces(names: Iterable[str]) -> None:
     """Raise ConfigError unless each name is a network interface of this host that has an address."""
     for name in names:

@@ -34,10 +34,16 @@ def host_secret() -> str:
     """Return a secret that the ranks of one launcher share, or "" if they may not see the same files."""
     if child_environment().keys().isdisjoint([STATUS_PIPE, "TORCHELASTIC_RUN_ID"]):
         return ""  # Each rank may have a container of its own.
-    with suppress(OSError, ConfigError), (private_folder() / "secret").open("a+", encoding="ascii") as file:
+    with suppress(OSError, ConfigError):
+        return user_secret()
+    return ""
+
+
+def user_secret() -> str:
+    """Return the random secret in the private folder, and create it if necessary."""
+    with (private_folder() / "secret").open("a+", encoding="ascii") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         if not file.seek(0, os.SEEK_END):
             file.write(secrets.token_hex(32))
         file.seek(0)
         return file.read()
-    return ""

@@ -15,11 +15,12 @@ from typing import Any
 
 import tenacity
 
+from ftkit.config.token import host_token, token_of
 from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
 from ftkit.etcd.dial import CONNECT_S, Dialer
-from ftkit.etcd.login import credentials, token_of
+from ftkit.etcd.login import credentials
 from ftkit.etcd.names import KnownAddresses
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.etcd.tls import read_pem, system_ca
@@ -229,10 +230,10 @@ class EtcdChannel:
         Every thread that was waiting for that connection raises this error.
         """
 
-    def embedded_token(self) -> str | None:
-        """Return the jobs' token if the server is an embedded etcd, also while that server restarts."""
+    def embedded_token(self) -> str:
+        """Return the token of the jobs that set none. An embedded etcd's remains while it restarts."""
         self._embedded_token = token_of(self._password) or self._embedded_token
-        return self._embedded_token
+        return self._embedded_token or host_token()
 
     @property
     def endpoint(self) -> str:

@@ -172,7 +172,7 @@ class JobKeys:
 
     @property
     def token(self) -> str | None:
-        """The secret with which the members' records are sealed, if etcd does not hold the job's token."""
+        """The job's token, or None in a program that only watches the job."""
         return self._token() if callable(self._token) else self._token
 
     def member_of(self, replica_id: str) -> str:

@@ -5,7 +5,6 @@ The server's `user:password` lies in the owner's private folder, in a file that 
 
 from __future__ import annotations
 
-import hmac
 import json
 import secrets
 from contextlib import closing, suppress
@@ -14,11 +13,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from ftkit.config.private import private_folder
+from ftkit.config.token import EMBEDDED_MARK
 from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.etcd.settings import EtcdSettings
-
-_MARK = "embedded-"
-"""The start of a generated password. Clients in other containers recognize an embedded etcd by it."""
 
 
 def login_file(port: int | None) -> Path:
@@ -39,20 +36,9 @@ def credentials(settings: EtcdSettings) -> tuple[str, str]:
     return settings.user, settings.password
 
 
-def token_of(password: str) -> str | None:
-    """Return the token of the jobs in an embedded etcd, or None if the password belongs to another etcd.
-
-    The token follows from the password, so that etcd need not hold it. Before release 3.5.28, etcd lets
-    anyone read and write its values through nested transactions (CVE-2026-33343).
-    """
-    return (
-        hmac.digest(password.encode(), b"job token", "sha256").hex() if password.startswith(_MARK) else None
-    )
-
-
 def require_login(port: int) -> str:
     """Turn on the authentication of a new server, and return the login of its only user."""
-    password = _MARK + secrets.token_hex(24)
+    password = EMBEDDED_MARK + secrets.token_hex(24)
     _post(port, "user/add", name="root", password=password)
     _post(port, "role/add", name="root")
     _post(port, "user/grant", user="root", role="root")

@@ -18,6 +18,7 @@ import sys
 import msgspec
 
 from ftkit.config import Settings
+from ftkit.config.token import require_token
 from ftkit.errors import FtkitError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.embedded import reachable
@@ -47,6 +48,7 @@ def main() -> int:
     origin = _start_logging(request.settings)
     with contextlib.ExitStack() as stack:
         try:
+            require_token(request.settings)
             settings = stack.enter_context(reachable(request.settings))
             etcd = stack.enter_context(Etcd(etcd_settings(settings)))
             keeper = Keeper(request, etcd, contact.answered_at(settings))

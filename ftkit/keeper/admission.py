@@ -8,11 +8,11 @@ id, the second one is refused, unless the first is about to leave.
 from __future__ import annotations
 
 import hashlib
-import secrets
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ftkit.config.token import HOW_TO_SET
 from ftkit.core.experiment import IN_EARLIER_TRAINING
 from ftkit.core.layout import first_difference
 from ftkit.core.model import JobConfig, Policy, Record
@@ -31,6 +31,9 @@ _AGREED = (
     "digest_every",
 )
 _SET_OR_NOT = {"planned_batch": "planned_batch", "checkpoints": "checkpoint_dir", "snapshots": "snapshot_dir"}
+
+_OTHER_TOKEN = "this replica's token differs from the one that the job was started with"
+_STORED_TOKEN = "an earlier release has started the job without FTKIT_TOKEN, and keeps its token in etcd"
 
 _PLANNED_OFFSET = 100
 """What `planned_batch` adds to the config's version. ftkit 0.7 ignores that setting, but not the version."""
@@ -86,7 +89,6 @@ def own_config(
         snapshots=snapshots,
         planned_batch=planned_batch,
         plan=plan,
-        token="" if token else secrets.token_hex(32),
         token_sha256=_digest(token) if token else "",
         fingerprint=fingerprint,
         layout=layout if sum(len(line) + 3 for line in layout) <= _MAX_LAYOUT_BYTES else (),
@@ -120,11 +122,7 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
     if ours.token_sha256 != theirs.token_sha256:
-        if not theirs.token_sha256:
-            return "this replica has a token, but the job was started without one"
-        if not ours.token_sha256:
-            return "this replica has no token, but the job was started with one (set FTKIT_TOKEN)"
-        return "this replica's token differs from the one that the job was started with"
+        return _OTHER_TOKEN if theirs.token_sha256 else _STORED_TOKEN
     if ours.fingerprint and theirs.fingerprint and ours.fingerprint != theirs.fingerprint:
         found = first_difference(ours.layout, theirs.layout)
         return None if found is None else f"the model differs: {found}"
@@ -190,8 +188,7 @@ class Admission:
         """Check this group against the job's config in etcd, and write that config if it is missing.
 
         The result is `Admitted`, or a string with the reason why the group must wait. If etcd has lost its
-        data, a running group writes the config back. If another group has written a config first, this group
-        adopts the job secret from that config (invariant I8).
+        data, a running group writes the config back (invariant I8).
 
         Raises:
             JobMismatch: live members have agreed on a different config, or train another experiment.
@@ -213,33 +210,44 @@ class Admission:
         while True:
             kv = self._etcd.get(self._keys.config)
             token = self._keys.token  # An embedded etcd's token is known only after a request.
-            if token:
-                self._config = replace(self._config, token="", token_sha256=_digest(token))
+            assert token, "every member has a token"
+            self._config = replace(self._config, token_sha256=_digest(token))
             theirs: JobConfig | None = None if kv is None else decode("config", kv.key, kv.value)
             if theirs is not None and theirs.membership_only != self._config.membership_only:
                 self._check_kind(theirs)
             elif kv is not None and theirs is not None:
                 differs = None if self.is_member else difference(self._config, theirs)
-                if differs is None and (theirs.token or token):
-                    self._config = theirs
-                    return Admitted(kv.mod_revision, token or theirs.token)
-                if differs is not None and self._others():
+                if differs is None:
+                    if theirs.token_sha256:  # Otherwise it holds an earlier release's token.
+                        self._config = theirs
+                    return Admitted(kv.mod_revision, token)
+                if self._others():
                     if self._etcd.get(self._keys.config) != kv:  # That member has just replaced the config.
                         continue
-                    advice = (
-                        f"All members must match the job's config (etcd key {self._keys.config}); "
-                        "correct this replica's configuration, or choose another job name"
-                        if _version(theirs) == _version(self._config)
-                        else "Install the job's ftkit release on this host. To upgrade the job instead, "
-                        "write a checkpoint, stop all replicas, and start them all with the new release"
-                    )
+                    advice = self._advice(differs, theirs)
                     raise JobMismatch(f"{self._replica_id} cannot join: {differs}. {advice}")
             written = self._etcd.txn(
                 [Unchanged(self._keys.config, 0 if kv is None else kv.mod_revision)],
                 [Put(self._keys.config, encode(self._config))],
             )
             if written.succeeded:
-                return Admitted(written.revision, token or self._config.token)
+                return Admitted(written.revision, token)
+
+    def _advice(self, differs: str, theirs: JobConfig) -> str:
+        if _version(theirs) != _version(self._config) or differs == _STORED_TOKEN:
+            return (
+                "Install the job's ftkit release on this host. To upgrade the job instead, write a "
+                "checkpoint, stop all replicas, and start them all with the new release"
+            )
+        if differs == _OTHER_TOKEN:
+            return (
+                "Give it the job's FTKIT_TOKEN, or choose another job name. Without that variable, each "
+                f"host, container and user has another token. {HOW_TO_SET}"
+            )
+        return (
+            f"All members must match the job's config (etcd key {self._keys.config}); correct this "
+            "replica's configuration, or choose another job name"
+        )
 
     def _check_kind(self, theirs: JobConfig) -> None:
         """Refuse a job of the other kind, even while it has no live member, as during a restart."""

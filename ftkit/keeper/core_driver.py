@@ -165,7 +165,7 @@ class CoreDriver:
             elif isinstance(item, ev.Waiting):
                 self._on_effect(item)
             elif isinstance(item, ConfigSeen):
-                # I8: restore a config that etcd has lost, or adopt the secret of a group that wrote it first.
+                # I8: restore a config that etcd has lost.
                 if self._admitted is not None:
                     self._ask_admission()
             elif isinstance(item, Admitted):

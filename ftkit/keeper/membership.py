@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ftkit.config import Settings
+from ftkit.config.token import require_token
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import FRESH, Policy, Record, number_by_time
@@ -244,6 +245,7 @@ class Membership(Closing):
 
     def _open(self, opened: ExitStack, data: str) -> None:
         """Create the connections, and queue the request to join. `opened` closes them."""
+        require_token(self._settings)
         settings = opened.enter_context(reachable(self._settings))
         store = opened.enter_context(RendezvousStore(settings.bind, settings.advertise))
         etcd = opened.enter_context(Etcd(etcd_settings(settings)))

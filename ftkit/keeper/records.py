@@ -1,4 +1,4 @@
-"""Seal the members' records with `FTKIT_TOKEN`, so that access to etcd does not make anyone a member.
+"""Seal the members' records with the job's token, so that access to etcd does not make anyone a member.
 
 A record names the addresses that peers connect to, and holds the key of the member's rendezvous store. In
 etcd, the sealed key takes that key's place, and authenticates the whole record. The other fields stay

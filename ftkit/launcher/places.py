@@ -16,6 +16,7 @@ from contextlib import suppress
 import msgspec
 
 from ftkit.config import Settings
+from ftkit.config.token import host_token
 from ftkit.errors import FtkitError
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import etcd_settings
@@ -44,6 +45,7 @@ class Places:
         from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
         self._settings = settings
+        self._token = settings.token or host_token()
         self._etcd = Etcd(etcd_settings(settings, timeout_s=2.0))
         run = hashlib.sha256(run_id.encode()).hexdigest()[:16]
         self._prefix = f"{JobKeys(settings.job).nodes}{settings.replica_id}/{run}/"
@@ -108,8 +110,7 @@ class Places:
     def _address_in(self, key: str, value: bytes) -> str:
         """Return a node's address. Raise ValueError unless a holder of the job's token has written it."""
         host = msgspec.json.decode(value, type=_Entry).host
-        token = self._settings.token
-        return unseal(token, host, key.encode()).decode() if token else host
+        return unseal(self._token, host, key.encode()).decode()
 
     def _read(self) -> NodeRoster:
         now = time.monotonic()
@@ -136,9 +137,7 @@ class Places:
             self._etcd.revoke(self._lease)  # Unlike a deletion, this cannot hit another host's key.
         elif wanted in roster.vacant:
             key = f"{self._prefix}{wanted}"
-            host = self._settings.advertise
-            token = self._settings.token
-            host = seal(token, host.encode(), key.encode()) if token else host
+            host = seal(self._token, self._settings.advertise.encode(), key.encode())
             self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(host)), self._lease)])
             return self._read()
         return roster

@@ -104,7 +104,6 @@ def test_nodes_of_different_groups_do_not_join_each_other_and_both_say_why(node,
     why = f"the two nodes have a different {what}."
     nodes[0].says(f"waiting for node 1 of trainer-4; this node has refused a node, because {why}")
     nodes[1].says(f": {why}")
-    assert ["FTKIT_TOKEN is not set" in one.text for one in nodes] == [True, what != "token"]
     for one in nodes:
         one.signal(signal.SIGTERM)
         assert (one.wait(), one.out) == (75, [])

@@ -157,12 +157,13 @@ def release(request, tmp_path):
 def start(tmp_path, etcd_url, job, fork_server):
     with contextlib.ExitStack() as stack:
 
-        def start(name, code, script=TRAINER):
+        def start(name, code, script=TRAINER, token="the token of this test"):
             env = {
                 "FTKIT_ETCD": etcd_url,
                 "FTKIT_JOB": job,
                 "FTKIT_REPLICA_ID": name,
                 "FTKIT_LEASE_TTL": "20",
+                "FTKIT_TOKEN": token,
             }
             if code != ROOT:  # The fork server has imported this checkout, and starts no other release.
                 env["PYTHONPATH"] = str(code)
@@ -306,6 +307,22 @@ def test_a_job_never_mixes_replicas_with_and_without_planned_batch(release, star
         _, error = (newcomer := start("b", code, script)).communicate()
         assert (newcomer.returncode, words in error) == (2, True), error
     assert first.poll() is None
+
+
+@pytest.mark.parametrize("release", [LAST], indirect=True)
+def test_a_job_whose_token_is_in_etcd_needs_a_full_restart_which_removes_it(release, start, etcd_url, job):
+    old = start("a", release, token="")
+    assert old.stdout.readline(), old.stderr.read()
+    _, error = (newcomer := start("b", ROOT, token="")).communicate()
+    assert newcomer.returncode == 2
+    assert re.search("keeps its token in etcd.*stop all replicas", error), error
+    old.terminate()
+    old.communicate()
+    assert old.returncode == 0, "the refused replica has not disturbed the job"
+    new = start("b", ROOT, token="")
+    assert new.stdout.readline(), new.stderr.read()
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        assert not json.loads(etcd.get(f"/ftkit/{job}/config").value).get("token")
 
 
 def upgrade_with_a_full_restart(release, start):

@@ -62,6 +62,7 @@ class Hosts(Sandbox):
         flags = ["--unsafe-no-fsync", f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
         control = [find_etcd().with_name("etcdctl"), f"--endpoints={url}"]
         self.env["FTKIT_ETCD"] = url.replace(ETCD_HOST, "etcd-1")
+        self.env["FTKIT_TOKEN"] = "the token of this test"
         if secure:
             new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2"
             self.run(*f"{new} -subj /CN=ca -keyout ca.key -out ca.pem".split())

@@ -241,6 +241,7 @@ def submit_command(slurm, flag):
     options, command = (line.replace("8", "2") for line in lines)
     exports = re.findall(r"^export .*", (RECIPES / "slurm.sbatch").read_text(), flags=re.M)
     recipe = slurm.sandbox.folder / "allocation.sbatch"
+    exports.append("export FTKIT_TOKEN=the-token-of-this-test")
     recipe.write_text("\n".join(["#!/bin/bash", options, *exports, command, ""]))
     slurm.submit(recipe, "--array=0", "--nodes=2")
 
@@ -386,7 +387,7 @@ def test_each_command_of_the_manual_starts_its_replicas_as_it_is_printed(slurm):
     recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
     (sandbox.folder / "replica.sbatch").write_text(recipe)
     (sandbox.folder / "train.py").write_text(PLACE)
-    sandbox.env["FTKIT_ETCD"] = "http://etcd-1:2379"
+    sandbox.env |= {"FTKIT_ETCD": "http://etcd-1:2379", "FTKIT_TOKEN": "the-token-of-this-test"}
     shapes = []
     for lines in map(textwrap.dedent, re.findall(block, MANUAL.read_text() + sweeps)):
         sandbox.run("sbatch" if "#SBATCH" in lines else "bash", input=f"#!/bin/bash\n{lines}")

@@ -34,8 +34,11 @@ def test_the_units_command_trains_and_exits_with_the_codes_that_the_unit_expects
         "/srv/checkpoints": f"{tmp_path}/checkpoints",
         "--nproc-per-node 8": "--nproc-per-node 2",
         "REPLICAS=8": "REPLICAS=2",
+        "\\\n": " ",
+        "$$": "$",
     }.items():
         text = text.replace(shipped, here)
+    (tmp_path / "checkpoints").mkdir()
 
     def words(key, instance=0):
         return shlex.split(" ".join(re.findall(rf"^{key}=(.*)", text.replace("%i", str(instance)), re.M)))

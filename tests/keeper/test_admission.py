@@ -13,7 +13,7 @@ from ftkit.keeper.admission import Admission, Admitted, own_config
 
 def test_a_peer_may_replace_the_config_of_the_last_training_during_the_check(etcd_url, job):
     """Both groups begin their next training, with another model. The peer registers between two reads."""
-    keys = JobKeys(job)
+    keys = JobKeys(job, "a token")
 
     def admission(etcd, name, model):
         options = {"group_world_size": 1, "digest_every": 1, "token": None}

@@ -255,13 +255,6 @@ def test_a_model_mismatch_names_the_first_different_tensor(world: World):
     assert "b [3] float32 here, b [2] float32 in the job" in refusal["message"]
 
 
-@pytest.mark.slow
-def test_members_share_a_secret_that_the_first_one_made(world: World):
-    tokens = {world.start(n).wait("Welcome")["value"]["job_token"] for n in "ab"}
-    assert len(tokens) == 1
-    assert len(tokens.pop()) >= 32
-
-
 def start_pair(world: World, **more: object) -> tuple[Rank, Rank]:
     """Start a group of two ranks. `more` overrides the second rank's setup."""
     first = world.start("a", group_world_size=2)

@@ -179,7 +179,7 @@ class TestConfig:
         "layout": ("w 1",),
     }
 
-    def test_equal_settings_agree_even_if_the_generated_secrets_differ(self):
+    def test_equal_settings_agree(self):
         assert difference(own_config(**self.BASE), own_config(**self.BASE)) is None
 
     @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ class TestConfig:
             ({"group_world_size": 4}, "group_world_size is 4 here"),
             ({"digest_every": 0}, "digest_every is 0 here and 50 in the job"),
             ({"planned_batch": True, "policy": Policy(max_replicas=2)}, "planned_batch is set here but not"),
-            ({"token": "t"}, "without one"),
+            ({"token": "t"}, "keeps its token in etcd"),
             ({"fingerprint": "g", "layout": ("w 1", "b 2")}, "b 2 here, no such tensor in the job"),
             ({"fingerprint": "g", "layout": ()}, "fingerprint"),
         ],
@@ -206,7 +206,6 @@ class TestConfig:
         theirs = own_config(**{**self.BASE, "token": "two"})
         assert "token" in difference(ours, theirs)
         assert "one" not in repr(ours)
-        assert "FTKIT_TOKEN" in difference(own_config(**self.BASE), theirs)
 
     def test_a_layout_too_large_for_etcd_is_omitted(self):
         layout = tuple(f"layer.{i}.weight [1024, 1024] float32" for i in range(20_000))

@@ -81,7 +81,7 @@ class _Job:
         self._logs = [folder / f"job{job}-node{node}.log" for node in (0, 1)]
         self._nodes = []
         for node, log in enumerate(self._logs):
-            env = os.environ | slurm(launch, job, node)
+            env = os.environ | slurm(launch, job, node) | {"FTKIT_TOKEN": "the token of both jobs"}
             if launcher == "ftkit" and launch.older == ("first", "second")[node]:
                 env["PYTHONPATH"] = str(older)
             script = [sys.executable] * (launcher == "torchrun") + [str(Path(__file__).with_name("train.py"))]

@@ -144,7 +144,7 @@ def test_a_trainer_cannot_enter_a_job_of_memberships(join, etcd, job):
     join("a")
     config = own_config(Policy(), group_world_size=1, digest_every=0, token=None, fingerprint="", layout=())
     with pytest.raises(JobMismatch, match="use Membership"):
-        Admission(etcd, JobKeys(job), "trainer", config).admit()
+        Admission(etcd, JobKeys(job, "a token"), "trainer", config).admit()
 
 
 def test_a_running_training_takes_its_job_back_from_a_membership(join, etcd, job):
@@ -152,9 +152,9 @@ def test_a_running_training_takes_its_job_back_from_a_membership(join, etcd, job
     a = join("a")
     quorum = a.wait(timeout_s=30)
     config = own_config(Policy(), group_world_size=1, digest_every=0, token=None, fingerprint="", layout=())
-    admission = Admission(etcd, JobKeys(job), "trainer", config)
+    admission = Admission(etcd, JobKeys(job, "a token"), "trainer", config)
     admission.is_member = True
-    assert admission.admit().token == config.token
+    assert admission.admit().token == "a token"
     with pytest.raises(JobMismatch, match="is a training job"):
         a.wait(after=quorum, timeout_s=30)
 

@@ -22,11 +22,12 @@ MakeCluster = Callable[..., Cluster]
 
 
 @pytest.fixture
-def machines() -> Iterator[Machines]:
+def machines(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machines]:
     """Four machines for trainers and one for etcd, in one network."""
     why_not = missing()
     if why_not:
         pytest.skip(why_not)
+    monkeypatch.setenv("FTKIT_TOKEN", "the token of this test")
     with Machines(("etcd", *(f"trainer-{i}" for i in range(4)))) as made:
         yield made
 

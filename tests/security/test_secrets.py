@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.config.token import host_token
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.etcd.keys import JobKeys, decode
+from ftkit.etcd.keys import JobKeys
+from ftkit.keeper.records import decode_record
 from tests.cli.conftest import Start, eventually
 from tests.etcd.conftest import ctl
 
@@ -44,12 +46,8 @@ def test_secrets_are_never_disclosed(auth_server: EtcdServer, job: str, start: S
     keys = JobKeys(job)
     with Etcd(EtcdSettings(endpoints=(auth_server.url,), user="talker", password=PASSWORD)) as etcd:
         eventually(lambda: '"n": 2' in run.text, "both to train", 90)
-        config = etcd.get(keys.config)
-        assert config is not None
-        settled = decode("config", keys.config, config.value)
-        assert settled is not None
-        records = [decode("members", kv.key, kv.value) for kv in etcd.list(keys.members)[0]]
-    secrets = {PASSWORD, settled.token, *(r.rendezvous.partition("#")[2] for r in records)}
+        records = [decode_record(kv.key, kv.value, host_token()) for kv in etcd.list(keys.members)[0]]
+    secrets = {PASSWORD, host_token(), *(r.rendezvous.partition("#")[2] for r in records)}
     assert len(secrets) == 4
     assert all(len(secret) > 15 for secret in secrets)
     told = {"arguments": command_lines()}

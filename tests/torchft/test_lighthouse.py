@@ -39,9 +39,11 @@ def test_one_torchrun_per_group_trains_with_the_lighthouses_options(tmp_path):
     command = [sys.executable, "-m", "ftkit", "lighthouse", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as lighthouse:
         try:
-            line = f'{lighthouse.stdout.readline()}echo "$TORCHFT_LIGHTHOUSE" "$PYTHONPATH"'
+            line = f"{lighthouse.stdout.readline()}echo $TORCHFT_LIGHTHOUSE $PYTHONPATH $FTKIT_TOKEN"
             values = subprocess.check_output(["/bin/sh", "-c", line], env={"PYTHONPATH": "own"}, text=True)
-            exported = dict(zip(("TORCHFT_LIGHTHOUSE", "PYTHONPATH"), values.split(), strict=True))
+            names = "TORCHFT_LIGHTHOUSE", "PYTHONPATH", "FTKIT_TOKEN"
+            exported = dict(zip(names, values.split(), strict=True))
+            assert len(exported["FTKIT_TOKEN"]) == 64
             assert exported["PYTHONPATH"].endswith(":own")
 
             def train(group, port):

@@ -6,6 +6,7 @@ The trainers' journals show which groups are healthy, and therefore which group 
 from __future__ import annotations
 
 import math
+import secrets
 import time
 from functools import partial
 from pathlib import Path
@@ -62,6 +63,7 @@ class ChaosJob(LocalJob):
         super().__init__(setup)
         self.gauges = Gauges()
         self._machines = Machines((ETCD, *self.names), ["net"], **link) if machines else None
+        self._token = secrets.token_hex(32)
         self._ways: dict[str, Proxy] = {}
         """One TCP proxy per replica group, placed between that group and etcd.
 
@@ -95,7 +97,8 @@ class ChaosJob(LocalJob):
         else:
             address = self._machines.address(name)
             wrap = self._machines.command(name)
-            self.launch(name, self._ways[name].urls, wrap=wrap, bind=address, advertise=address)
+            settings = {"bind": address, "advertise": address, "token": self._token}
+            self.launch(name, self._ways[name].urls, wrap=wrap, **settings)
 
     def look(self) -> list[Line]:
         """Read the new log lines and return them, like `LocalJob.look`.

@@ -76,7 +76,7 @@ def describe(
             snapshots = f"--snapshot-dir={workload['journal'].with_name(host) / 'snapshots'}"
             own = [f"--advertise={machines.address(host)}", *[snapshots] * (name != "ftkit-stored")]
             own += ["--", *script("with_ftkit", **workload)]
-        variables = "GLOO_SOCKET_IFNAME=e0", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"
+        variables = "GLOO_SOCKET_IFNAME=e0", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", "FTKIT_TOKEN=bench"
         return machines.command(host, *OWN_KERNEL, "env", *variables, *launch, f"--nnodes={NODES}", *own)
 
     return systems.System(
