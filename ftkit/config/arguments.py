@@ -69,6 +69,7 @@ class SettingArguments(TypedDict, total=False):
     checkpoint_keep: int | None
     checkpoint_keep_every: int | None
     resume_from: str | PathLike[str] | None
+    accept_changes: bool | None
     snapshot_dir: str | PathLike[str] | None
     snapshot_interval: float | str | None
     sigterm_notice: float | str | None

@@ -54,6 +54,25 @@ def is_placed(environ: Mapping[str, str], replica_id: str) -> bool:
     return is_requeued or (is_numbered and re.fullmatch(r"trainer-\d+", replica_id) is not None)
 
 
+def submission_of(environ: Mapping[str, str], run_id: str | None) -> tuple[str, str]:
+    """Return a scheduler's id for the submitted command, and which task and restart of it this is, or "".
+
+    Kubernetes, SkyPilot and Ray count no restarts. Their recipes set a run id that is new in each submission.
+    """
+    if job := environ.get("SLURM_JOB_ID"):
+        attempt = f"{job}.{_number(environ.get('SLURM_RESTART_COUNT', '')):.0f}"
+        return f"slurm-{environ.get('SLURM_ARRAY_JOB_ID') or job}", attempt
+    is_of_pods = "JOB_COMPLETION_INDEX" in environ and _is_random(run_id or "")
+    is_drawn = is_of_pods or re.fullmatch(r"ray-[0-9a-f]{32}|sky-\d+", run_id or "")
+    return run_id if run_id and is_drawn else "", ""
+
+
+def torchrun_folder(environ: Mapping[str, str]) -> str:
+    """Return the folder that torchrun has made for this launch and keeps through its restarts, or ""."""
+    folder, found, _ = environ.get("TORCHELASTIC_ERROR_FILE", "").rpartition("/attempt_")
+    return folder if found else ""
+
+
 def _slurm(environ: Mapping[str, str]) -> str:
     """Return a run name based on the Slurm job id, or "" outside Slurm.
 

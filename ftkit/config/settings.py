@@ -359,6 +359,12 @@ class Settings(DeprecatedSettingsNames):
         "and is ignored once `checkpoint_dir` has a checkpoint without NaN or infinite values",
         values.read_location,
     )
+    accept_changes: bool = _setting(
+        "resume from a checkpoint, or join running replicas, although this command differs from theirs; a "
+        "changed learning rate or schedule then applies",
+        values.read_bool,
+        False,
+    )
     snapshot_dir: str | None = _setting(
         "directory in each host's memory or on its disk for frequent snapshots, which a restart loads if "
         "they are newer than the checkpoint",

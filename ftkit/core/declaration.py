@@ -9,8 +9,8 @@ import msgspec
 CLASS = "__class__"
 """The key for the name of a dataclass. A mapping with the same keys lacks it, and is still equal."""
 _CURE = (
-    " (ftkit has had to guess the experiment from the command; to end the guessing, declare it with "
-    "Manager(config=...), as docs/sweeps.md shows)"
+    " (if what differs does not decide what is trained, declare the experiment with Manager(config=...), as "
+    "docs/sweeps.md shows)"
 )
 
 
@@ -20,6 +20,8 @@ class Declaration(msgspec.Struct, frozen=True):
     hashes: dict[str, str]
     """A hash of each key's value. The name of a nested key has dots, as in `optimizer.lr`."""
     excluded: tuple[str, ...] = ()
+    attributes: tuple[str, ...] | None = None
+    """The keys that a dataclass keeps outside its fields. It is None if ftkit 0.9 has left those out."""
 
 
 def is_excluded(key: str, excluded: Sequence[str]) -> bool:
@@ -33,9 +35,12 @@ def other_keys(ours: Declaration | None, theirs: Declaration | None) -> list[str
         return ["that only one of them has a config, so that they cannot be compared"]
     keys = [key for key in ours.hashes | theirs.hashes if ours.hashes.get(key) != theirs.hashes.get(key)]
     keys = [key for key in keys if not key.endswith(CLASS) or (key in ours.hashes and key in theirs.hashes)]
-    return [f"the key {key}" for key in keys if not is_excluded(key, ours.excluded + theirs.excluded)]
+    excluded = ours.excluded + theirs.excluded
+    if ours.attributes is None or theirs.attributes is None:
+        excluded += ours.attributes or theirs.attributes or ()
+    return [f"the key {key}" for key in keys if not is_excluded(key, excluded)]
 
 
 def cure(declared: Declaration | None) -> str:
-    """Return the end of each warning and refusal about a script that declares nothing."""
+    """Return the end of each refusal about a script that declares nothing."""
     return _CURE if declared is None else ""

@@ -1,21 +1,18 @@
 """Decide whether two starts train the same experiment.
 
-A process that starts asks whether the live job, the finished job and the checkpoints are its own. `compare`
-answers all three questions, and each `judge_` function only chooses the identities for one of them.
+A process that starts asks whether the live job, the finished job and the checkpoints are its own. Each
+`judge_` function answers one of those questions with yes or no. Two starts are the same experiment unless
+their hyperparameters or their commands differ. If both scripts declare a `config`, that counts instead of
+the command.
 
-The replicas of one job may have different arguments, and two experiments may have the same. The answer
-therefore depends both on what differs and on what ties the two starts together. `RULE` is that table.
-
-A script may instead declare its experiment with `config`. Two equal declarations are the same experiment
-whatever ties them, and different ones are not, unless `RULE` admits one to a live job.
+A difference is excused in an automatic restart, which nobody attends, and if the user has accepted it.
 """
 
 from __future__ import annotations
 
-import enum
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -27,9 +24,15 @@ DIRECTORY = "checkpoint_dir"
 """The name of the fact that holds that setting."""
 IN_EARLIER_TRAINING = "to finish the previous training run"
 """The end of the reason for which a replica waits before its script's next training."""
-REVISION = 1
-"""The revision of the way in which `command`, `facts` and `files` are computed. ftkit 0.8 has 0."""
+REVISION = 2
+"""The revision of the way in which an identity is computed. ftkit 0.8 has 0, and ftkit 0.9 has 1."""
 _MOST_NAMED = 5
+_ACCEPT = "pass --accept-changes to the launcher, or set FTKIT_ACCEPT_CHANGES=1"
+_NO_RETUNING = (
+    "stop all replicas, and resume with --accept-changes. A running job can take new hyperparameters only "
+    "if the script loads no optimizer state of its own, and passes its schedulers to ftkit as objects"
+)
+_ACCEPTED = " (accepted)"
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -40,11 +43,14 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_given_run: bool = False
     """Whether `run_id` is the setting, rather than a scheduler's id."""
     launch: str = ""
-    """The start time of the launcher. All replicas of one launcher belong together."""
+    """What identifies the launcher's process, such as its start time."""
+    submission: str = ""
+    """A scheduler's id for the submitted command, which stays the same when the scheduler restarts it."""
+    attempt: str = ""
+    """Which task and which restart of that submission this is, if the scheduler tells."""
     is_named: bool = False
     """Whether the user has named the job or this replica, or has said that it has peers."""
     has_named_job: bool = False
-    has_named_replica: bool = False
     is_standalone: bool = False
     is_placed: bool = False
     """Whether a scheduler has given this start its name, which no other start of its run should have."""
@@ -60,54 +66,34 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     facts: dict[str, str] = {}
     """A hash of each argument, of each variable that the script names, and of similar facts, by name."""
     files: dict[str, str] = {}
-    """A hash of the script and of each configuration file among its arguments, by the file's path."""
+    """A hash of the script, of its own modules and of its configuration files, by the file's path."""
+    numbered: dict[str, str] = {}
+    """For each fact or key that holds this replica's number, a hash of the value without that number."""
     options: dict[str, str] = {}
     """The optimizers' hyperparameters, as the script has set them."""
+    tuning: str = ""
+    """A hash of those hyperparameters and of the schedulers' arguments, if a running job can take them."""
+    accepts_changes: bool = False
     series: str = ""
     """An id that a replica draws if it finds no peer, and that the replicas that join it take over."""
     revision: int = 0
     former: Experiment | None = None
     """This start as revision 0 describes it. That has fast hashes of secrets, so it must never be stored."""
-
-
-class Relation(enum.IntEnum):
-    """Whether two starts train the same experiment, from the best answer to the worst."""
-
-    SAME = 0
-    UNKNOWN = 1
-    OTHER = 2
-
-
-class Tie(enum.Enum):
-    """What ties two starts together, or keeps them apart. The first that applies counts."""
-
-    ALONE = "they are different trials, or separate commands of which one has --standalone"
-    DECLARED = "they have the same launcher or FTKIT_RUN_ID"
-    RIVALS = "they belong to different runs"
-    NAME = "the job or the replica has a name"
-    RUN = "they have the same scheduler's id"
-    NONE = "neither the job nor the run has a name"
-
-
-RULE = {
-    # The columns: nothing differs; an argument, a variable or a file differs; an option or a key differs.
-    Tie.ALONE: (Relation.OTHER, Relation.OTHER, Relation.OTHER),
-    Tie.DECLARED: (Relation.SAME, Relation.SAME, Relation.UNKNOWN),
-    Tie.RIVALS: (Relation.UNKNOWN, Relation.OTHER, Relation.OTHER),
-    Tie.NAME: (Relation.SAME, Relation.UNKNOWN, Relation.UNKNOWN),
-    Tie.RUN: (Relation.SAME, Relation.UNKNOWN, Relation.OTHER),
-    Tie.NONE: (Relation.UNKNOWN, Relation.UNKNOWN, Relation.OTHER),
-}
+    first: Experiment | None = None
+    """The first start of this replica under its launcher, if this is a restart. It is not stored."""
 
 
 class ExperimentVerdict(NamedTuple):
-    """An answer with its evidence."""
+    """Whether a start may go on as the experiment that it has found, with the evidence."""
 
-    relation: Relation
+    is_same: bool
     why: str = ""
-    """What differs. It may be set even if the two count as the same."""
-    tie: Tie = Tie.NONE
-    theirs: Experiment | None = None
+    """What differs. If the two count as the same, it is set only for a change that the user has accepted."""
+    remedy: str = ""
+    """How a refused start can still continue that training, if it can."""
+
+
+_SAME = ExperimentVerdict(True)
 
 
 def short_hash(value: object) -> str:
@@ -115,37 +101,13 @@ def short_hash(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
 
 
-def compare(ours: Experiment, theirs: Experiment | None, *, is_live: bool = False) -> ExperimentVerdict:
-    """Return whether `ours` is the same experiment as `theirs`, which is None if it was not recorded."""
-    if theirs is None:
-        return ExperimentVerdict(
-            Relation.UNKNOWN, "an earlier release of ftkit has not recorded the experiment"
-        )
-    tie = _tie(ours, theirs)
-    options = other_options(ours, theirs)
-    facts = _other_facts(ours, theirs)
-    have_configs = ours.config is not None and theirs.config is not None
-    # A command with --standalone must have no peers, even if they train the same.
-    if have_configs and not (options or facts or (is_live and tie is Tie.ALONE)):
-        return ExperimentVerdict(Relation.SAME, "", tie, theirs)
-    reasons = options[:1]
-    if facts:
+def difference(ours: Experiment, theirs: Experiment) -> str:
+    """Describe how two starts differ in what they train, or return "" if they do not."""
+    reasons = _other_options(ours, theirs)[:1]
+    if facts := [name for name in _other_facts(ours, theirs) if not _is_own_number(name, ours, theirs)]:
         more = f" and {len(facts) - _MOST_NAMED} more" if facts[_MOST_NAMED:] else ""
         reasons += [f"it differs from {_start_of(ours, theirs)} in {', '.join(facts[:_MOST_NAMED])}{more}"]
-    if tie is Tie.RIVALS:
-        reasons += [
-            f"it belongs to the run {ours.run_id}, and {theirs.replica_id} to the run {theirs.run_id}"
-        ]
-    elif tie is Tie.ALONE:
-        reasons += [
-            "it is another trial" if _is_other_trial(ours, theirs) else "one of them has --standalone"
-        ]
-    column = 2 if options or have_configs else bool(facts)
-    # Only a live job admits another declaration, because a rolling update may be under way.
-    relation = Relation.OTHER if have_configs and not is_live else RULE[tie][column]
-    return ExperimentVerdict(
-        relation, "; ".join(reasons) or ("" if relation is Relation.SAME else tie.value), tie, theirs
-    )
+    return "; ".join(reasons)
 
 
 def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment | None) -> ExperimentVerdict:
@@ -153,59 +115,80 @@ def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment
 
     The closest member counts, because a rolling update may be under way.
     """
-    if not peers:
-        return ExperimentVerdict(Relation.SAME)
     if ours.config is not None:  # A peer that is still in another training has declared only that one.
         peers = [peer for peer in peers if peer.training == ours.training] or peers
-    if before is None or before.series not in [peer.series for peer in peers]:
-        return _closest(ours, peers, is_live=True)
-    ours = replace(ours, is_named=True)  # The job knows this name.
-    verdict = _closest(ours, peers, is_live=True)
-    if verdict.relation is Relation.OTHER and ours.run_id and ours.run_id == before.run_id:
-        return verdict._replace(relation=Relation.UNKNOWN)  # The job has admitted this run before.
-    return verdict
+    if before is not None and before.series in [peer.series for peer in peers]:
+        if _is_restart(ours, before):
+            peers = [peer for peer in peers if _is_other_trial(ours, peer)]
+        # A value that has changed since the last start only happens to equal the replica's number.
+        changed = [name for name in _other_facts(ours, before) if not _is_own_number(name, ours, before)]
+        ours = replace(
+            ours, numbered={name: one for name, one in ours.numbered.items() if name not in changed}
+        )
+    verdicts = [_judge_peer(ours, peer) for peer in peers]
+    return max(verdicts, key=lambda verdict: (verdict.is_same, not verdict.why), default=_SAME)
 
 
 def judge_finished(
     ours: Experiment, last: Experiment, before: Experiment | None, *, has_ended: bool
 ) -> ExperimentVerdict:
-    """Compare a start with the run that it has found finished.
+    """Return whether a start that has found its run finished is a late replica of that run.
 
     `last` has recorded the end, and `before` is the start under our name that preceded it. `has_ended` says
     whether that start has reached the end too. It is then owed no restart, so only its launcher or the
-    job's name can tie a further start to that run.
+    job's name can tie a further start to that run. Nothing is left to train, so no change is accepted.
     """
     if before is None or before.series != last.series:
-        # A host's name may be new in each start, so a run id vouches only for a replica with a fixed name.
-        return compare(ours if ours.has_named_replica else _without_run(ours), _without_run(last))
-    has_same_run = bool(ours.run_id) and ours.run_id == before.run_id
-    if _has_same_launcher(ours, before) or (has_same_run and not has_ended):
-        return compare(ours, before)._replace(relation=Relation.SAME)  # The run has asked for this restart.
+        return _SAME if _is_sibling(ours, last) else _judge_late(ours, last)
+    if _has_same_launcher(ours, before) or (_is_restart(ours, before) and not has_ended):
+        return _SAME
     if has_ended:
-        return compare(replace(_without_run(ours), is_named=ours.has_named_job), _without_run(before))
-    return _closest(replace(ours, is_named=True), [before, last])
+        return _judge_late(replace(ours, is_named=ours.has_named_job), before)
+    verdict = _judge_late(replace(ours, is_named=True), before)
+    return verdict if verdict.is_same else _judge_late(replace(ours, is_named=True), last)
 
 
-def judge_checkpoint(ours: Experiment, stored: Experiment | None) -> ExperimentVerdict:
+def judge_checkpoint(ours: Experiment, stored: Experiment) -> ExperimentVerdict:
     """Compare a start with the one that has written a checkpoint into its directory."""
-    former = ours.former and for_checkpoint(ours.former)
-    return compare(replace(for_checkpoint(ours), former=former), stored)
+    own = replace(for_checkpoint(ours), former=ours.former and for_checkpoint(ours.former))
+    if _is_other_trial(own, stored):
+        return ExperimentVerdict(False, "it is another trial")
+    # A restarted search may declare another trial, which must not continue the one that was interrupted.
+    if own.config is None and _is_restart(own, stored):
+        return _SAME
+    if ours.first is not None and judge_checkpoint(ours.first, stored).is_same:
+        return _SAME
+    return _unless_accepted(ours, difference(own, stored))
 
 
 def for_checkpoint(own: Experiment) -> Experiment:
     """Return the identity that a checkpoint stores. It outlives the run, and the directory is its name."""
-    facts = {name: value for name, value in own.facts.items() if name != DIRECTORY}
+    facts = _without_directory(own).facts
     return Experiment(
         replica_id="",
         launch=f"{own.launch}/{own.training}" if own.launch else "",
+        submission=f"{own.submission}/{own.training}" if own.submission else "",
+        attempt=own.attempt,
         is_named=True,
         trial=own.trial,
         config=own.config,
-        facts=facts | {"the number of earlier trainings in its process": str(own.training)},
+        facts=facts and facts | {"the number of earlier trainings in its process": str(own.training)},
         files=own.files,
+        numbered=own.numbered,
         options=own.options,
         revision=own.revision,
     )
+
+
+def state_tuning(own: Experiment | None) -> str:
+    """Return what a member's record says about its hyperparameters, for `agree_to_retune`."""
+    return "" if own is None else own.tuning + _ACCEPTED * own.accepts_changes
+
+
+def agree_to_retune(stated: Collection[str]) -> bool:
+    """Return whether a rolling update has given all members one setup, and the user has accepted it."""
+    setups = {one.removesuffix(_ACCEPTED) for one in stated}
+    return len(setups) == 1 and "" not in setups and any(one.endswith(_ACCEPTED) for one in stated)
 
 
 def waits_for_name(ours: Experiment, holder: Experiment | None, peers: Sequence[Experiment]) -> bool:
@@ -217,35 +200,69 @@ def waits_for_name(ours: Experiment, holder: Experiment | None, peers: Sequence[
     return ours.is_placed and ours.run_id.partition(".")[0] in runs  # A requeue count may follow the dot.
 
 
-def other_options(ours: Experiment, theirs: Experiment) -> list[str]:
-    """Describe each hyperparameter that differs."""
-    return [
-        f"{name} is {value} here, and {theirs.options[name]} in {_start_of(ours, theirs)}"
-        for name, value in ours.options.items()
-        if ours.training == theirs.training and theirs.options.get(name, value) != value
-    ]
+def _judge_peer(ours: Experiment, peer: Experiment) -> ExperimentVerdict:
+    if _is_other_trial(ours, peer):
+        return ExperimentVerdict(False, "it is another trial")
+    if _is_apart(ours, peer):
+        return ExperimentVerdict(False, "one of them has --standalone")
+    if _is_sibling(ours, peer) or (ours.first is not None and _judge_peer(ours.first, peer).is_same):
+        return _SAME
+    if ours.accepts_changes and not ours.tuning and (options := _other_options(ours, peer)):
+        return ExperimentVerdict(False, options[0], _NO_RETUNING)
+    # Each host may mount the directory elsewhere. A joiner checks that it sees the same one.
+    return _unless_accepted(ours, difference(_without_directory(ours), _without_directory(peer)))
 
 
-def _closest(ours: Experiment, others: Sequence[Experiment], *, is_live: bool = False) -> ExperimentVerdict:
-    return min((compare(ours, one, is_live=is_live) for one in others), key=lambda verdict: verdict.relation)
-
-
-def _without_run(one: Experiment) -> Experiment:
-    return replace(one, has_given_run=False)
-
-
-def _tie(ours: Experiment, theirs: Experiment) -> Tie:
-    has_same_run = bool(ours.run_id) and ours.run_id == theirs.run_id
+def _judge_late(ours: Experiment, theirs: Experiment) -> ExperimentVerdict:
+    """Tell a late replica from a command that the user has repeated to train once more."""
     if _is_other_trial(ours, theirs):
-        return Tie.ALONE
-    if _has_same_launcher(ours, theirs) or (has_same_run and (ours.has_given_run or theirs.has_given_run)):
-        return Tie.DECLARED
-    if (ours.is_standalone or theirs.is_standalone) and ours.replica_id != theirs.replica_id:
-        return Tie.ALONE
-    are_other_runs = bool(ours.run_id and theirs.run_id) and not has_same_run
-    if are_other_runs and (not ours.is_named or (_spans_job(ours) and _spans_job(theirs))):
-        return Tie.RIVALS
-    return Tie.NAME if ours.is_named else Tie.RUN if has_same_run else Tie.NONE
+        return ExperimentVerdict(False, "it is another trial")
+    if why := difference(ours, theirs):
+        return ExperimentVerdict(False, why)
+    if ours.config is not None:
+        return _SAME
+    if _is_apart(ours, theirs):
+        return ExperimentVerdict(False, "one of them has --standalone")
+    if ours.run_id and ours.run_id == theirs.run_id:
+        return _SAME
+    if ours.run_id and theirs.run_id and (not ours.is_named or (_is_array(ours) and _is_array(theirs))):
+        why = f"it belongs to the run {ours.run_id}, and {theirs.replica_id} to the run {theirs.run_id}"
+        return ExperimentVerdict(False, why)
+    return _SAME if ours.is_named else ExperimentVerdict(False, "neither the job nor the run has a name")
+
+
+def _unless_accepted(ours: Experiment, why: str) -> ExperimentVerdict:
+    return ExperimentVerdict(ours.accepts_changes, why, _ACCEPT) if why else _SAME
+
+
+def _without_directory(one: Experiment) -> Experiment:
+    facts = {name: value for name, value in one.facts.items() if name != DIRECTORY}
+    return replace(one, facts=facts, former=one.former and _without_directory(one.former))
+
+
+def _is_restart(ours: Experiment, earlier: Experiment) -> bool:
+    """Return whether a launcher or a scheduler has started `ours` in place of `earlier`, or of its peer.
+
+    A user may run several commands within one Slurm job, so only a requeue counts there.
+    """
+    is_requeued = ours.attempt != earlier.attempt and not ours.attempt.endswith(".0")
+    has_same_submission = bool(ours.submission) and ours.submission == earlier.submission
+    return _has_same_launcher(ours, earlier) or (has_same_submission and (is_requeued or not ours.attempt))
+
+
+def _is_sibling(ours: Experiment, theirs: Experiment) -> bool:
+    """Return whether one command has started both, so that their commands differ only by time and place."""
+    has_other_values = _other_options(ours, theirs) or (ours.config and _other_facts(ours, theirs))
+    # The tasks of a Slurm array may be a sweep.
+    is_one_command = _has_same_launcher(ours, theirs) or (not ours.attempt and _is_restart(ours, theirs))
+    return is_one_command and not (has_other_values or _is_other_trial(ours, theirs))
+
+
+def _is_apart(ours: Experiment, theirs: Experiment) -> bool:
+    """Return whether they are separate commands of which one must have no peers."""
+    has_same_run = ours.run_id == theirs.run_id and (ours.has_given_run or theirs.has_given_run)
+    is_tied = has_same_run or ours.replica_id == theirs.replica_id or _has_same_launcher(ours, theirs)
+    return (ours.is_standalone or theirs.is_standalone) and not is_tied
 
 
 def _has_same_launcher(ours: Experiment, theirs: Experiment) -> bool:
@@ -258,9 +275,23 @@ def _is_other_trial(ours: Experiment, theirs: Experiment) -> bool:
     )
 
 
-def _spans_job(one: Experiment) -> bool:
+def _is_array(one: Experiment) -> bool:
     """Return whether all replicas share the run id. Each may have its own Slurm job or torchrun's id."""
-    return one.has_given_run or re.fullmatch(r"slurm-\d+", one.run_id) is not None
+    return re.fullmatch(r"slurm-\d+", one.run_id) is not None
+
+
+def _is_own_number(name: str, ours: Experiment, theirs: Experiment) -> bool:
+    """Return whether a fact differs only in the replicas' numbers. Earlier releases have not marked those."""
+    is_unmarked = theirs.revision < REVISION and name in theirs.facts
+    return name in ours.numbered and (is_unmarked or ours.numbered[name] == theirs.numbered.get(name))
+
+
+def _other_options(ours: Experiment, theirs: Experiment) -> list[str]:
+    return [
+        f"{name} is {value} here, and {theirs.options[name]} in {_start_of(ours, theirs)}"
+        for name, value in ours.options.items()
+        if ours.training == theirs.training and theirs.options.get(name, value) != value
+    ]
 
 
 def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
@@ -274,7 +305,7 @@ def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
     if ours.facts and theirs.facts:
         found = [name for name in ours.facts | theirs.facts if ours.facts.get(name) != theirs.facts.get(name)]
     else:
-        is_same = not theirs.command or ours.command == theirs.command
+        is_same = not (ours.command and theirs.command) or ours.command == theirs.command
         found = [] if is_same else ["its script, arguments or checkpoint_dir"]
     # A file that only one of them has may be the script's output.
     return found + [

@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import logging
-import shlex
 import uuid
 from contextlib import suppress
 from typing import NamedTuple
@@ -19,11 +17,8 @@ from ftkit.core.exits import Kind
 from ftkit.core.experiment import (
     Experiment,
     ExperimentVerdict,
-    Relation,
-    Tie,
     judge_finished,
     judge_live,
-    other_options,
     waits_for_name,
 )
 from ftkit.core.failures import failure_after_training
@@ -35,12 +30,9 @@ from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.messages import NAME_WILL_BE_FREE
 
-logger = logging.getLogger(__name__)
-
 _COMPARED = 3
 """The number of members with which a replica is compared. Each of them has been compared with others."""
 _APART = "give it its own job name (FTKIT_JOB), and its own checkpoint_dir if it has one"
-_LATE = "%s trains nothing, because its run has finished, although %s. If it is another experiment, %s%s"
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -71,28 +63,6 @@ def _at_end(kv: KV | None, finished: KV | None) -> Experiment | None:
     return entry.latest if kv.mod_revision < finished.mod_revision else entry.at_end
 
 
-def _how_to_settle(own: Experiment, verdict: ExperimentVerdict) -> str:
-    """Return the change that ends the doubt about a replica."""
-    assert verdict.theirs is not None, "a member was compared"
-    if other_options(own, verdict.theirs):
-        return "give all replicas the same hyperparameters"
-    if own.config is not None:
-        return "give all replicas the same config, and name the keys that may differ in config_exclude_keys"
-    if verdict.theirs.run_id:
-        return f"set FTKIT_RUN_ID={shlex.quote(verdict.theirs.run_id)}"
-    return "give all replicas the same FTKIT_RUN_ID"
-
-
-def _how_to_join(verdict: ExperimentVerdict) -> str:
-    """Return a change that lets a refused replica join, without a restart of the members."""
-    assert verdict.theirs is not None, "a member was compared"
-    if verdict.tie is Tie.ALONE:
-        return "start all replicas without --standalone, and let them run the same trials"
-    if verdict.tie is Tie.RIVALS:
-        return f"set FTKIT_RUN_ID={shlex.quote(verdict.theirs.run_id)}"
-    return "give it a name (FTKIT_REPLICA_ID)"
-
-
 class Experiments:
     """The comparison of one start of a replica group with its job."""
 
@@ -100,13 +70,13 @@ class Experiments:
         self._etcd = etcd
         self._keys = keys
         self._own = replace(own, series=uuid.uuid4().hex)
-        self._stored = replace(self._own, former=None)
+        self._stored = replace(self._own, former=None, first=None)
         self._lease = lease
         self.write: Put | None = None
         """The write of this replica's key, once it is compared. It takes place when the replica registers."""
         self._end: _End | None = None
         self.doubt = ""
-        """The warning for a replica that joins although it may be another experiment."""
+        """The notice for a replica that joins with a change that the user has accepted."""
         self.waits_for_name = False
 
     def compare(self) -> str:
@@ -117,7 +87,7 @@ class Experiments:
             before = known.latest if (known := _entry(stored)) else None
             peers = self._members() or [self._first(lease)]
             verdict = judge_live(self._own, [peer for peer in peers if peer.replica_id != name], before)
-            if verdict.relation is Relation.OTHER and self._is_ending():
+            if not verdict.is_same and self._is_ending():
                 return f"{NAME_WILL_BE_FREE}, the replicas of another run, which are leaving"
             self._act_on(verdict)
             others = [peer for peer in peers if peer.series != self._own.series]
@@ -144,31 +114,27 @@ class Experiments:
         # Releases before 0.7 stored only the run id, which leaves the names to decide.
         last = end.last or Experiment(replica_id=end.record.by, run_id=end.record.run_id)
         verdict = judge_finished(self._own, last, end.before, has_ended=has_ended)
-        if verdict.relation is Relation.SAME:
-            if verdict.why:
-                logger.warning(_LATE, name, verdict.why, _APART, cure(self._own.config))
+        if verdict.is_same:
             return None
         return JobMismatch(
             f"{name} has trained nothing, because job {self._keys.job!r} has already finished. To train, "
-            "set a new run id (FTKIT_RUN_ID), and a new checkpoint_dir unless the finished training should "
-            f"go on. This seems to be a new run: {verdict.why}{cure(self._own.config)}"
+            "set a new run id (FTKIT_RUN_ID). Also set a new checkpoint_dir, or --accept-changes if the "
+            f"finished training should go on. This is a new run: {verdict.why}{cure(self._own.config)}"
         )
 
     def _act_on(self, verdict: ExperimentVerdict) -> None:
         name = self._own.replica_id
         job = self._keys.job
-        if verdict.relation is Relation.OTHER:
+        if not verdict.is_same:
+            how = "start all replicas without --standalone, and let them run the same trials"
+            if verdict.remedy:
+                how = f"start it with the job's command. To update the job with this change, {verdict.remedy}"
             raise JobMismatch(
-                f"{name} cannot join job {job!r}, which seems to be another experiment: {verdict.why}. If it "
-                f"is, {_APART}. If it is a replica of that job, {_how_to_join(verdict)}"
-                f"{cure(self._own.config)}"
+                f"{name} cannot join job {job!r}, which is another experiment: {verdict.why}. To train it "
+                f"apart, {_APART}. If it is a replica of that job, {how}{cure(self._own.config)}"
             )
-        if verdict.relation is Relation.UNKNOWN:
-            self.doubt = (
-                f"{name} joins job {job!r} and takes its weights and hyperparameters, although "
-                f"{verdict.why}. If it is another experiment, stop it, and {_APART}. If it is a replica of "
-                f"that job, {_how_to_settle(self._own, verdict)}{cure(self._own.config)}"
-            )
+        if verdict.why:
+            self.doubt = f"{name} joins job {job!r} with an accepted change: {verdict.why}"
 
     def _names(self) -> list[str]:
         return [kv.key.removeprefix(self._keys.members) for kv in self._etcd.list(self._keys.members)[0]]

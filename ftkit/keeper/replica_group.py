@@ -14,7 +14,7 @@ import msgspec
 from ftkit.config.release import describe_mix
 from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind
-from ftkit.core.experiment import short_hash
+from ftkit.core.experiment import state_tuning
 from ftkit.core.model import Record
 from ftkit.keeper import messages as msg
 
@@ -94,7 +94,7 @@ class ReplicaGroup:
             sharding=self.sharding(),
             user_data=first.user_data,
             training=first.run.training,
-            command=short_hash(sorted(first.experiment.facts.items())) if first.experiment else "",
+            command=state_tuning(first.experiment),
             protocol=min(hello.protocol for hello in self.hellos.values()),
         )
         offered = [h.running for h in self.hellos.values() if h.running is not None]

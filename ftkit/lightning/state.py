@@ -19,7 +19,7 @@ from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
-from ftkit.manager import adapter_interface, loops_of
+from ftkit.manager import adapter_interface, loops_of, state_of
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -246,6 +246,11 @@ class SharedState:
         self._carry_out(self.script.catch_up(own_epoch, trainer.current_epoch))
         self.script.train_in(trainer.current_epoch)
         self._received = self._final_loops = None
+        state_of(self._strategy.manager).tuning.settle()
+
+    def will_load_again(self) -> bool:
+        """Return whether a received state is kept, which will overwrite what is changed now."""
+        return self._received is not None
 
     def _carry_out(self, actions: list[Do]) -> None:
         if Do.REPEAT_HEAD in actions:

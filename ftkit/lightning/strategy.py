@@ -26,7 +26,7 @@ from ftkit.lightning.options import check_converted, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.manager import Manager, adapter_interface, loops_of
+from ftkit.manager import Manager, adapter_interface, loops_of, state_of
 from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
 from ftkit.runtime.state.objects import check_objects
 
@@ -124,6 +124,9 @@ class ReplicaStrategy(Steps, StrategyCollectives):
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
         manager.register_state(declared)
+        state_of(manager).tuning.follow(
+            lambda: [config.scheduler for config in self.lr_scheduler_configs], self._shared.will_load_again
+        )
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         loops_of(manager).declare_trainer()
         self.iterations = loops_of(manager).iterations

@@ -210,13 +210,19 @@ class Bootstrap:
         self.training.take(place)
         return keeper
 
+    def _describe(self) -> Experiment:
+        state = self._state
+        tuning = state.tuning.digest if state.tuning.knows_schedulers else ""
+        self.experiment = own_experiment(self._settings, state.optimizers(), self.training, tuning)
+        return self.experiment
+
     def _hello(self) -> Hello:
         settings = self._settings
         first = settings.group_rank == 0
         experiment = None
         if first and self._mailbox.welcome is None:  # a replacement keeper gets the same layout
             self._layout = self._state.layout()
-            experiment = self.experiment = own_experiment(settings, self._state.optimizers(), self.training)
+            experiment = self._describe()
         return Hello(
             rank=settings.group_rank,
             pid=os.getpid(),
@@ -315,9 +321,10 @@ class Bootstrap:
     def _join(self, interrupted: Callable[[], bool]) -> Welcome:
         if not self._joined:
             settings = self._settings
-            if settings.alone and settings.group_rank == 0 and self.training.declaration is not None:
-                # No keeper asks for the experiment, but the checkpoints need it.
-                self.experiment = own_experiment(settings, self._state.optimizers(), self.training)
+            if settings.checkpoint_dir or not settings.alone:
+                self._state.record_tuning()
+            if settings.checkpoint_dir and settings.alone and settings.group_rank == 0:
+                self._describe()  # No keeper asks for the experiment, but the checkpoints need it.
             self.keeper.connect(self._address or self.keeper.address())
             self._joined = True
         mailbox = self._mailbox

@@ -73,6 +73,7 @@ from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.result_warnings import ResultWarnings
+from ftkit.runtime.features.retuning import Retuning
 from ftkit.runtime.features.scheduler_check import SchedulerCheck
 from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.features.unused_gradients import UnusedGradients
@@ -310,7 +311,7 @@ class Engine:
             UnusedGradients(step.passes),
         )
         if self.checkpoints is not None or not self.settings.alone:
-            features.add(RestoreCheck(self.state, step.rank))
+            features.add(Retuning(self.state.tuning), RestoreCheck(self.state, step.rank))
             features.add(SchedulerCheck(self.state, step.rank, self.script, self.opened))
         if self.settings.digest_every:
             features.add(

@@ -6,13 +6,12 @@ declares nothing, it holds hashes of the following instead:
 * Each argument.
 * The script, and each Python, YAML, TOML, JSON or similar file that an argument names. Of a file over 1 MiB,
   only the size and the first MiB count. A file that cannot be read within 5 s is left out.
-* Each variable whose name occurs in those files, except the known variables of launchers, schedulers and
-  hosts, such as `LOCAL_RANK`, which say where a process runs.
+* The script's own modules, and the files that it names (`own_files.py`).
+* Each variable whose name occurs in the script or in an argument's file, except the known variables of
+  launchers, schedulers and hosts, such as `LOCAL_RANK`, which say where a process runs.
 
 A credential, such as `--api-key` or `HF_TOKEN`, may be renewed during a run, so its value is left out. A name
 that might mean either, such as `--eos-token`, counts. Its value gets a slow hash, as a stored password does.
-
-That inference is frozen. No further special case would make it right, and a declaration cures each of them.
 """
 
 from __future__ import annotations
@@ -32,18 +31,26 @@ from msgspec.structs import replace
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config import REPLICA_INDEX, Settings, child_environment, is_set, launch_pipe, own_run
 from ftkit.config.paths import escape_path
-from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, STANDALONE, is_placed
+from ftkit.config.run import (
+    DERIVED_NAME,
+    LAUNCH_TIME,
+    RUN_TIME,
+    STANDALONE,
+    is_placed,
+    submission_of,
+    torchrun_folder,
+)
 from ftkit.config.secrecy import attach_secrets, is_credential, may_hold_secret, stored_hash
 from ftkit.core.experiment import DIRECTORY, REVISION, Experiment, short_hash
 from ftkit.errors import StorageError
+from ftkit.runtime.first_start import with_first_start
+from ftkit.runtime.own_files import READ_BYTES, hash_own_files
 from ftkit.runtime.start_folder import start_folders
 from ftkit.runtime.state.hyperparameters import as_constructed
 from ftkit.runtime.state.trainings import Training
 
 _Files = dict[str, tuple[int, bytes]]
 _CONFIGURATIONS = {".py", ".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg"}
-_READ_BYTES = 1 << 20
-"""How much of a file is compared, together with its size. A larger file is data, not a configuration."""
 _FLAG = re.compile(r"(--[A-Za-z][\w.-]{0,80}|-[A-Za-z]{1,3})(?:=|$)|([+~]*[A-Za-z_][\w.-]{0,80})=")
 """The name in `--lr`, `--lr=0.1` or `optimizer.lr=0.1`. Any other word is a value, and is only hashed."""
 _QUOTED = re.compile(rb"""['"{:]([A-Za-z_]\w*)(?=['"},:])""")
@@ -58,35 +65,63 @@ _OF_THE_PLACE = re.compile(
     r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_"
 )
 """The variables that say where and how a process runs. Any other variable may decide what it trains."""
+_HOSTS = {"ipykernel_launcher.py", "colab_kernel_launcher.py", "default_worker.py"}
+"""The programs in which notebooks and Ray run a user's code. Their arguments are not the user's."""
+_OF_A_NUMBER = re.compile(
+    r"(?i)the (argument|key) (.*[-_.])?"
+    r"((replica|replica[-_]?group|group)[-_]?(id|index|rank)|replica|(node|machine|local)[-_]rank)"
+)
+"""The arguments and keys whose names say that they hold the number of a replica."""
+_OF_AN_OUTPUT = re.compile(
+    r"(?i)(?<![a-z])(out(put)?|log|result|metric|stat|report|summary|history)s?(?![a-z])"
+)
 
 
 def own_experiment(
-    settings: Settings, optimizers: Sequence[torch.optim.Optimizer], training: Training
+    settings: Settings, optimizers: Sequence[torch.optim.Optimizer], training: Training, tuning: str = ""
 ) -> Experiment:
     """Return this replica's experiment. Call this before the replica receives any state."""
     environ = child_environment()
     has_named_replica = _has_named_replica(settings)
+    submission, attempt = submission_of(environ, settings.run_id)
+    agent = torchrun_folder(environ)
     own = Experiment(
         replica_id=settings.replica_id,
         run_id=own_run(settings.run_id).id,
         has_given_run=bool(settings.run_id),
-        launch=environ.get(LAUNCH_TIME) or environ.get(RUN_TIME, ""),
+        launch=environ.get(LAUNCH_TIME) or environ.get(RUN_TIME) or (agent and short_hash(agent)),
+        submission=submission,
+        attempt=attempt,
         is_named=settings.job != "default" or has_named_replica,
         has_named_job=settings.job != "default",
-        has_named_replica=has_named_replica or settings.replica_id != socket.gethostname(),
         is_standalone=environ.get(DERIVED_NAME) == STANDALONE and not has_named_replica,
         is_placed=is_placed(environ, settings.replica_id),
-        training=training.index,
+        training=0 if settings.alone else training.index,  # A test may resume within one process.
         trial=training.trial,
         first_config=training.first_config,
         options=as_constructed(optimizers),
+        tuning=tuning,
+        accepts_changes=settings.accept_changes,
         revision=REVISION,
     )
-    if training.declaration is not None:  # The one fact makes ftkit 0.8 see a difference.
-        return replace(own, config=training.declaration, facts={"config": short_hash(training.declaration)})
+    if (config := training.declaration) is not None:
+        numbers = _own_numbers(settings, {})
+        plain = {short_hash(form(number)) for number in numbers for form in (int, str)}
+        keys = {f"the key {key}": value for key, value in config.hashes.items()}
+        numbered = {key: "" for key, value in keys.items() if value in plain or _OF_A_NUMBER.fullmatch(key)}
+        # The one fact makes ftkit 0.8 see a difference.
+        return replace(own, config=config, facts={"config": short_hash(config)}, numbered=numbered)
+    if Path(*sys.argv[:1]).name in _HOSTS:
+        return own
+    return with_first_start(_with_command(own, settings), settings)
+
+
+def _with_command(own: Experiment, settings: Settings) -> Experiment:
     script, *arguments = sys.argv or [""]
     files = _read_files(start_folders())
     facts = _facts(settings, attach_secrets(arguments), files)
+    hashes = hash_own_files(files.get(escape_path(Path(script).name), (0, b""))[1])
+    hashes |= {path: short_hash(found) for path, found in files.items() if not _is_output(path)}
     command = [Path(script).name, *arguments, settings.checkpoint_dir]
     # ftkit 0.8 has looked only in the current folder, and has kept only the last of two files with one name.
     by_name = {Path(path).name: found for path, found in _read_files([Path()]).items()}
@@ -94,15 +129,48 @@ def own_experiment(
         own,
         command=short_hash(command),
         facts={name: short_hash(value) for name, value in _facts(settings, arguments, by_name).items()},
-        files={name: short_hash(found) for name, found in by_name.items()},
+        files={name: short_hash(found) for name, found in by_name.items() if not _is_output(name)},
     )
     return replace(
         own,
         command="" if may_hold_secret(repr(command)) else former.command,
         facts={name: stored_hash(name, value) for name, value in facts.items()},
-        files={path: short_hash(found) for path, found in files.items()},
+        files=hashes,
+        numbered=_numbered(facts, _own_numbers(settings, facts)),
         former=former,
     )
+
+
+def _is_output(path: str) -> bool:
+    """Return whether the script seems to write this file, which would then differ in each start."""
+    flags = [
+        name for name, values in _named_arguments(sys.argv[1:]).items() if Path(path) in map(Path, values)
+    ]
+    return path.endswith(".json") and any(map(_OF_AN_OUTPUT.search, [*flags, Path(path).name]))
+
+
+def _own_numbers(settings: Settings, facts: Mapping[str, object]) -> set[str]:
+    """Return the numbers by which the user knows this replica.
+
+    The number of a scheduler's task counts only if the user has asked for peers. It may select a sweep's run.
+    """
+    environ = child_environment()
+    texts = [str(value) for name, value in facts.items() if _OF_A_NUMBER.fullmatch(name)]
+    if _has_named_replica(settings) or DERIVED_NAME not in environ:
+        texts += [environ.get(REPLICA_INDEX, ""), environ.get("REPLICA_GROUP_ID", "")]
+    if _has_named_replica(settings):
+        texts += [settings.replica_id]
+    return {number for text in texts for number in re.findall(r"\d+", text)[-1:]}
+
+
+def _numbered(facts: Mapping[str, object], numbers: set[str]) -> dict[str, str]:
+    """Return a hash of each fact that holds one of these numbers, as in `logs/replica-3`, without it."""
+    found = {}
+    for name, value in facts.items():
+        text = re.sub(r"\d+(\.\d+)*", lambda one: "#" if one[0] in numbers else one[0], repr(value))
+        if text != repr(value):
+            found[name] = stored_hash(name, text)
+    return found
 
 
 def _facts(settings: Settings, arguments: Sequence[str], files: _Files) -> dict[str, object]:
@@ -163,5 +231,5 @@ def _read_file(folders: Sequence[Path], path: Path) -> tuple[int, bytes]:
     for place in (folder / path for folder in folders):
         if place.is_file():  # Reading a named pipe would take the script's input.
             with place.open("rb") as file:
-                return place.stat().st_size, file.read(_READ_BYTES)
+                return place.stat().st_size, file.read(READ_BYTES)
     raise FileNotFoundError(path)

@@ -52,14 +52,18 @@ def test_a_changed_declaration_is_refused_and_each_advice_works(start, edit, ran
     assert submit(4, FTKIT_JOB="new", FTKIT_CHECKPOINT_DIR="new") == "-40.0"
     assert submit(4, FTKIT_JOB="on", FTKIT_CHECKPOINT_DIR="on", FTKIT_RESUME_FROM="saved") == "-13.0"
     assert submit(4, EXCLUDED="loss") == "-13.0"
+    assert submit(5, RATE="2", FTKIT_ACCEPT_CHANGES="1") == "-33.0"
 
 
 @pytest.mark.extended
-def test_a_rolling_update_changes_the_declaration_with_one_warning(start, edit, own_etcd):
+def test_a_rolling_update_changes_the_declaration_once_it_is_accepted(start, edit, own_etcd):
     env = {"FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
 
-    def submit(name):
-        run = start("run", "--replica-id", name, "--", "train.py", 10**6, f"--name={name}", env=env)
+    def launch(name, *flags):
+        return start("run", "--replica-id", name, *flags, "--", "train.py", 10**6, f"--name={name}", env=env)
+
+    def submit(name, *flags):
+        run = launch(name, *flags)
         eventually(lambda: run.text.count("stepped") > 5, "the replica trains", 120)
         return run
 
@@ -72,8 +76,10 @@ def test_a_rolling_update_changes_the_declaration_with_one_warning(start, edit, 
     assert "experiment" not in a.text + b.text
     edit(2)
     stop(a)
-    a = submit("a")
-    assert "it differs from b in the key loss.scale" in a.text
+    refused = launch("a")
+    assert refused.wait(120) == 2
+    assert "it differs from b in the key loss.scale" in refused.text
+    a = submit("a", "--accept-changes")
     stop(b)
     b = submit("b")
     stop(a)

@@ -1,6 +1,8 @@
-"""Unrelated commands that share an etcd and the default job name stay apart."""
+"""A command joins and resumes only its own experiment, unless the user accepts the change."""
 
 import signal
+import subprocess
+import sys
 from functools import partial
 
 import pytest
@@ -40,7 +42,7 @@ def test_two_experiments_in_one_etcd_never_merge_and_none_succeeds_untrained(sta
     first.says("stepped", 120)
     beside = submit(2, SLURM_JOB_ID="2")
     assert beside.wait(120) == 2
-    assert "seems to be another experiment: lr of SGD is 2.0 here, and 1.0 in" in beside.text
+    assert "is another experiment: lr of SGD is 2.0 here, and 1.0 in" in beside.text
     (tmp_path / "hold").unlink()
     assert (first.wait(120), first.out[-1]) == (0, "weight -3.0")
     later = submit(2)
@@ -50,34 +52,118 @@ def test_two_experiments_in_one_etcd_never_merge_and_none_succeeds_untrained(sta
     assert (advised.wait(120), advised.out[-1]) == (0, "weight -6.0")
 
 
-@pytest.mark.extended
-def test_a_doubtful_join_names_the_argument_everywhere_and_its_advice_ends_the_doubt(
-    start, tmp_path, own_etcd
+ENDLESS = """
+import time, torch, ftkit, recipe
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), recipe.RATE)
+schedule = torch.optim.lr_scheduler.ConstantLR(optimizer, 0.5, 10**6)
+with ftkit.Manager(checkpoint_every=5 if recipe.SAVES else 0) as manager:
+    model, optimizer, schedule = ftkit.prepare(manager, model, optimizer, schedule)
+    for step in manager.steps(10**6):
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        if optimizer.committed:
+            print(f"{manager.num_participants()} train at {optimizer.param_groups[0]['lr']}")
+            schedule.step()
+        recipe.after(step)
+        time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def recipe(tmp_path, monkeypatch):
+    """Return a function that writes the module from which the script takes its rate."""
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # Python misses an edit within the same second.
+    (tmp_path / "train.py").write_text(ENDLESS)
+
+    def write(rate, more="SAVES = False; after = int"):
+        (tmp_path / "recipe.py").write_text(f"RATE = {rate}\n{more}")
+
+    return write
+
+
+def test_replicas_may_differ_only_in_their_numbers_until_a_change_is_accepted(start, recipe, own_etcd):
+    def submit(number, data, *flags):
+        words = "train.py", f"--fault_tolerance.replica_id={number}", f"--data={data}"
+        env = {"FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_RUN_ID": "7"}
+        return start("run", "--replica-id", "ab"[number], *flags, "--", *words, env=env)
+
+    recipe(1)
+    submit(0, "books").says("1 train at", 120)
+    refused = submit(1, "code")
+    assert refused.wait(120) == 2
+    assert "in the argument --data. " in refused.text
+    assert "--accept-changes" in refused.text
+    assert "train at" not in refused.text
+    peer = submit(1, "books")
+    peer.says("2 train at", 120)
+    assert "experiment" not in peer.text
+    peer.signal(signal.SIGTERM)
+    peer.wait(120)
+    recipe(1, "SAVES = False; after = float")
+    edited = submit(1, "books")
+    assert edited.wait(120) == 2
+    assert "in the file recipe.py. " in edited.text
+    submit(1, "code", "--accept-changes").says("2 train at", 120)
+
+
+def test_the_rate_of_a_rolling_update_applies_on_all_replicas_once_the_last_has_it(start, recipe, own_etcd):
+    def submit(name, *flags):
+        return start("run", "--replica-id", name, *flags, "--etcd", own_etcd.url, "--", "train.py")
+
+    recipe(1)
+    old = submit("a")
+    old.says("1 train at 0.5", 120)
+    recipe(0.25)
+    first = submit("b", "--accept-changes")
+    first.says("2 train at 0.5", 120)
+    last = submit("c", "--accept-changes")
+    last.says("3 train at 0.5", 120)
+    old.signal(signal.SIGTERM)
+    for run in (first, last):
+        run.says("2 train at 0.125", 120)
+    submit("a").says("3 train at 0.125", 120)
+    assert "differ:" not in first.text + last.text
+
+
+EDITS_AND_CRASHES = """
+import os, pathlib
+SAVES = True
+def after(step):
+    if step == {step} and RATE == 1:
+        file = pathlib.Path(__file__)
+        file.write_text(file.read_text().replace("RATE = 1", "RATE = 8", 1))
+        os._exit(1)
+    if step >= 12 and (RATE == 8 or {step} < 0):
+        raise SystemExit(0)
+"""
+
+
+@pytest.mark.parametrize("launcher", ["ftkit", pytest.param("torchrun", marks=pytest.mark.extended)])
+def test_an_automatic_restart_passes_after_an_edit_and_no_other_start_does(
+    recipe, tmp_path, own_etcd, launcher
 ):
-    (tmp_path / "train.py").write_text(SCRIPT.replace("steps(3)", "steps(10**6)").replace("while", "if"))
-    (tmp_path / "hold").touch()
-    env = {"RATE": "1", "FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
+    """The second launch crashes before it has written a checkpoint of its own."""
+    words = ["ftkit", "run"] if launcher == "ftkit" else ["torch.distributed.run", "--standalone"]
+    settings = [f"FTKIT_ETCD={own_etcd.url}", "FTKIT_CHECKPOINT_DIR=saved"]
 
-    def submit(name, data, **more):
-        run = start("run", "--replica-id", name, "--", "train.py", "--data", data, env=env | more)
-        run.says("stepped", 120)
-        return run
+    def launch(number):
+        command = [sys.executable, "-m", *words, "--max-restarts=1", "train.py"]
+        ran = subprocess.run(
+            ["env", *settings, f"FTKIT_RUN_ID={number}", *command],
+            cwd=tmp_path,
+            capture_output=True,
+            text=True,
+        )
+        rates = {line.rpartition(" ")[2] for line in ran.stdout.splitlines() if "train at" in line}
+        return ran.returncode == 0, rates, "another experiment" in ran.stderr + ran.stdout
 
-    def shows_doubt(*command):
-        shown = start(*command, env=env)
-        shown.wait(120)
-        return "the argument --data" in " ".join(shown.text.split())
-
-    submit("a", "books", FTKIT_RUN_ID="7")
-    doubtful = submit("b", "code")
-    assert "the argument --data" in doubtful.text
-    assert "set FTKIT_RUN_ID=7" in doubtful.text
-    eventually(lambda: shows_doubt("status"), "the status repeats the warning", 60)
-    eventually(lambda: shows_doubt("report"), "the report repeats the warning", 60)
-    doubtful.signal(signal.SIGTERM)
-    doubtful.wait(120)
-    assert "another experiment" not in submit("b", "code", FTKIT_RUN_ID="7").text
-    assert not shows_doubt("status")
+    recipe(1, EDITS_AND_CRASHES.format(step="int(os.environ['FTKIT_RUN_ID'])"))
+    assert launch(-1) == (True, {"0.5"}, False)
+    assert launch(13) == (True, {"0.5"}, False)
+    assert "RATE = 8" in (tmp_path / "recipe.py").read_text()
+    assert launch(0) == (False, set(), True)
 
 
 @pytest.mark.extended
@@ -95,7 +181,8 @@ def test_each_advice_for_a_changed_command_that_finds_its_checkpoint_finished_wo
     assert submit("books") == (0, 0, False)
     assert submit("code", FTKIT_JOB="new", FTKIT_CHECKPOINT_DIR="new") == (0, 3, False)
     assert submit("code", FTKIT_JOB="e", FTKIT_CHECKPOINT_DIR="e", FTKIT_RESUME_FROM="saved") == (0, 0, False)
-    assert submit("books", steps=5) == (0, 2, False)
+    assert submit("books", steps=5) == (2, 0, False)
+    assert submit("books", steps=5, FTKIT_ACCEPT_CHANGES="1") == (0, 2, False)
 
 
 @pytest.mark.extended
@@ -155,9 +242,9 @@ def test_the_pod_of_an_edited_job_waits_for_the_deleted_job_and_resumes(start, t
     (tmp_path / "hold").touch()
     env = {"RATE": "1", "FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
 
-    def submit(index, uid):
+    def submit(index, uid, *flags):
         pod = {"JOB_COMPLETION_INDEX": str(index), "FTKIT_RUN_ID": uid}
-        return start("run", "--", "train.py", "--data", uid, env=env | pod)
+        return start("run", *flags, "--", "train.py", "--data", uid, env=env | pod)
 
     old = submit(0, "old")
     old.says("stepped", 120)
@@ -171,8 +258,10 @@ def test_the_pod_of_an_edited_job_waits_for_the_deleted_job_and_resumes(start, t
     new.says("the replicas of another run, which are leaving", 120)
     (tmp_path / "hold").unlink()
     assert old.wait(120) == 75
-    assert (new.wait(120), new.out[-1]) == (0, "weight -3.0")
-    assert "this command resumes from the checkpoint" in new.text
+    assert new.wait(120) == 2
+    assert "holds the checkpoints of another experiment" in new.text
+    accepted = submit(1, "newer", "--accept-changes")
+    assert (accepted.wait(120), accepted.out[-1]) == (0, "weight -3.0")
 
 
 @pytest.mark.extended

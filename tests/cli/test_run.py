@@ -186,5 +186,5 @@ def test_a_finished_job_with_checkpoints_trains_on_only_if_its_limit_is_raised(n
     (tmp_path / "enough").touch()
     script = TRAINS.replace("Manager(", "Manager(checkpoint_dir='saved', ")
     for limit, printed in ((3, [1, 2, 3]), (3, [3]), (5, [3, 4, 5])):  # A resume discards its first step.
-        one = node(script.replace(">= 3", f">= {limit}"))
+        one = node(script.replace(">= 3", f">= {limit}"), *["--accept-changes"] * (limit > 3))
         assert (one.wait(90), one.out) == (0, [f"step {step}" for step in printed]), one.text

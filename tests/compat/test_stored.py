@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 import zipfile
 
 import pytest
@@ -36,6 +37,8 @@ def enter_copy(stored, folder, monkeypatch, etcd_url):
     """Let the next program resume from a copy of a stored directory."""
     shutil.copytree(stored, folder, dirs_exist_ok=True)
     monkeypatch.chdir(folder)
+    (folder / "train.py").write_text(directories.SCRIPT.format(kind=stored.name))
+    monkeypatch.setattr(sys, "argv", ["train.py"])  # This command has written the directory.
     for name, value in (
         directories.settings(stored) | {"FTKIT_ETCD": etcd_url, "FTKIT_REPLICA_ID": "a"}
     ).items():
@@ -117,6 +120,7 @@ def test_a_snapshot_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, mo
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"time": 0.0}))
     shutil.copytree(stored / "parts", directories.parts_in(tmp_path))
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["-c", "raise"])  # This command has written the snapshot.
     job = {"FTKIT_ETCD": etcd_url, "FTKIT_JOB": expected["report"]["job"]}
     for name, value in (directories.SNAPSHOTS | job).items():
         monkeypatch.setenv(name, value)

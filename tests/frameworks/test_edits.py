@@ -9,9 +9,11 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+import ftkit
 from ftkit.cli.main import main
+from ftkit.errors import CheckpointDirInUse
 from tests.frameworks.crashes import Crash
-from tests.support.edited_script import Script, documented
+from tests.support.edited_script import Script
 from tests.support.hugging_face import make_trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")]
@@ -24,75 +26,96 @@ def setup_of(model, rate, epochs):
     return optimizer, torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 2 * epochs)
 
 
-def with_lightning(folder, rate, epochs, rates):
+def with_lightning(folder, rate, epochs, note):
     import lightning
 
     from ftkit.lightning import FtkitStrategy
 
-    class Module(documented("NewSchedule", LightningModule=lightning.LightningModule)):
+    class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
             self.layer = nn.Linear(1, 1)
 
         def configure_optimizers(self):
             optimizer, scheduler = setup_of(self, rate, epochs)
-            self.replay = documented("replayer")(scheduler)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
         def training_step(self, batch):
             return self.layer(batch).square().mean()
 
         def on_before_optimizer_step(self, optimizer):
-            super().on_before_optimizer_step(optimizer)
-            rates[self.global_step] = optimizer.param_groups[0]["lr"]
+            note(self.global_step, optimizer)
 
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False)
     strategy = FtkitStrategy(alone=True, checkpoint_dir=folder)
     lightning.Trainer(strategy=strategy, max_epochs=epochs, **quiet).fit(Module(), DataLoader(DATA, 2))
 
 
-def with_accelerate(folder, rate, epochs, rates):
+def with_accelerate(folder, rate, epochs, note):
     from ftkit.accelerate import Accelerator
 
     accelerator, model = Accelerator(cpu=True, alone=True, checkpoint_dir=folder), nn.Linear(1, 1)
     optimizer, scheduler = setup_of(model, rate, epochs)
     with accelerator.manager as manager:
-        manager.on_heal(documented("replayer")(scheduler))
         model, optimizer, scheduler, data = accelerator.prepare(
             model, optimizer, scheduler, DataLoader(DATA, 2)
         )
         for _ in accelerator.epochs(epochs):
             for batch in data:
-                rates[manager.current_step()] = optimizer.param_groups[0]["lr"]
+                note(manager.current_step(), optimizer)
                 accelerator.backward(model(batch).square().mean())
                 optimizer.step()
                 scheduler.step()
                 optimizer.zero_grad()
 
 
-def with_trainer(folder, rate, epochs, rates):
+def with_trainer(folder, rate, epochs, note):
     from transformers import TrainerCallback
 
     from ftkit.transformers import FtkitCallback
 
     class Watch(TrainerCallback):
         def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
-            rates[state.global_step] = optimizer.param_groups[0]["lr"]
+            note(state.global_step, optimizer)
 
-    new_rate = documented("NewRate", TrainerCallback=TrainerCallback)
-    callbacks = [FtkitCallback(alone=True, checkpoint_dir=folder), new_rate(), Watch()]
+    callbacks = [FtkitCallback(alone=True, checkpoint_dir=folder), Watch()]
     options = {"learning_rate": rate, "max_steps": 2 * epochs, "save_strategy": "no"}
     make_trainer(folder / "output", plain=True, callbacks=callbacks, **options).train()
 
 
+def with_prepare(folder, rate, epochs, note):
+    model = nn.Linear(1, 1)
+    with ftkit.Manager(alone=True, checkpoint_dir=folder) as manager:
+        parts = model, *setup_of(model, rate, epochs), DataLoader(DATA, 2)
+        model, optimizer, scheduler, data = ftkit.prepare(manager, *parts)
+        for _ in manager.epochs(epochs):
+            for batch in data:
+                note(manager.current_step(), optimizer)
+                optimizer.zero_grad()
+                model(batch).square().mean().backward()
+                optimizer.step()
+                scheduler.step()
+
+
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("train", [with_lightning, with_accelerate, with_trainer])
-def test_the_documented_lines_apply_a_new_rate_and_a_longer_schedule(tmp_path, caplog, train):
+@pytest.mark.parametrize("saved", [3, 4], ids=["within an epoch", "at the end"])
+@pytest.mark.parametrize("train", [with_prepare, with_lightning, with_accelerate, with_trainer])
+def test_a_new_rate_and_a_longer_schedule_apply_once_they_are_accepted(tmp_path, monkeypatch, train, saved):
     rates = {}
-    train(tmp_path, 0.1, 2, {})
-    train(tmp_path, 0.01, 4, rates)
-    assert rates == pytest.approx({step: 0.01 * (1 - step / 8) for step in range(4, 8)})
-    assert caplog.text.count("learning rate (initial_lr) is 0.1, not 0.01") == 1
+
+    def note(step, optimizer):
+        rates[step] = optimizer.param_groups[0]["lr"]
+
+    monkeypatch.setenv("FTKIT_CHECKPOINT_EVERY", "3")
+    train(tmp_path, 0.1, 2, note)
+    for folder in tmp_path.glob("step-*4-*") if saved == 3 else ():
+        shutil.rmtree(folder)
+    rates.clear()
+    with pytest.raises(CheckpointDirInUse, match=r"lr of AdamW is 0\.01 here"):
+        train(tmp_path, 0.01, 4, note)
+    monkeypatch.setenv("FTKIT_ACCEPT_CHANGES", "1")
+    train(tmp_path, 0.01, 4, note)
+    assert rates == pytest.approx({step: 0.01 * (1 - step / 8) for step in range(saved, 8)})
 
 
 def test_the_trainers_newer_checkpoint_wins_only_if_this_job_has_written_it(tmp_path):

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import uuid
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -54,7 +55,6 @@ class Process:
     has_trained: bool = False
     found: set = field(default_factory=set)
     """The experiments that had trained the model when this process began to train it."""
-    is_warned: bool = False
     has_waited: bool = False
     """Whether it has waited for its name in a live job."""
     code: int | None = None
@@ -70,7 +70,7 @@ class Process:
             found["SLURM_RESTART_COUNT"] = str(int(self.is_restart))
         elif one.launcher == "kubernetes":
             found["JOB_COMPLETION_INDEX"] = str(self.index)
-            found["FTKIT_RUN_ID"] = one.run_id or f"uid-{self.number}"
+            found["FTKIT_RUN_ID"] = one.run_id or str(uuid.UUID(int=self.number, version=4))
         found |= {"LORA_RANK": str(one.variable)}  # This name resembles that of a launcher's variable.
         return {name: value for name, value in found.items() if value}
 
@@ -168,36 +168,21 @@ def violations(processes):
     for position, one in enumerate(processes):
         trained = [other for other in processes[:position] if other.has_trained]
         for why, holds in (
-            (f"has silently trained the model of {sorted(one.found)}", _has_mixed(one, trained)),
+            (f"has trained the model of {sorted(one.found)}", _has_mixed(one)),
             ("has trained nothing, and has exited with 0", _has_failed_silently(one, trained)),
             ("is a replica of the first submission, but was refused", _was_wronged(one, trained)),
-            ("has resumed another experiment in spite of its config", _has_resumed_other(one, trained)),
-            ("is a right restart, but was warned or refused", _was_doubted(one, processes[:position])),
+            ("is a right restart, but was refused", _was_turned_away(one, processes[:position])),
             (f"has exited with {one.code}", one.code not in (0, 2, None)),
         ):
             found += [f"process {position} {why}"] * holds
     return found
 
 
-def _has_mixed(one, trained):
-    """Without `config`, a common run id vouches for two commands. A warning covers what follows from it."""
-    is_excused = any(
-        other.is_warned or (_share_run(one, other) and not one.submission.declares) for other in trained
-    )
-    return (
-        one.has_trained
-        and bool(one.found - {one.submission.experiment})
-        and not (one.is_warned or is_excused)
-    )
+def _has_mixed(one):
+    return one.has_trained and bool(one.found - {one.submission.experiment})
 
 
-def _has_resumed_other(one, trained):
-    """A warning is not enough. Only a model that a warned join has mixed before is beyond help."""
-    is_other = bool(one.found - {one.submission.experiment})
-    return one.submission.declares and one.is_alone and is_other and not any(t.is_warned for t in trained)
-
-
-def _was_doubted(one, earlier):
+def _was_turned_away(one, earlier):
     """A start is right if all that has trained so far came from the same command.
 
     A second command may still find its name in use, or may be kept from its twin by `--standalone`.
@@ -205,12 +190,12 @@ def _was_doubted(one, earlier):
     trained = [other for other in earlier if other.has_trained]
     is_right = all((other.submission, other.prunes) == (one.submission, one.prunes) for other in trained)
     has_rival = not one.is_alone and any(other.number != one.number for other in trained)
-    return one.submission.declares and is_right and (one.is_warned or (one.code == 2 and not has_rival))
+    return one.submission.declares and is_right and one.code == 2 and not has_rival
 
 
 def _has_failed_silently(one, trained):
     has_twin = any(other.submission.experiment == one.submission.experiment for other in trained)
-    is_late = (one.is_warned or one.has_waited) and any(_share_run(one, other) for other in trained)
+    is_late = one.has_waited and any(_share_run(one, other) for other in trained)
     return one.code == 0 and not (one.has_trained or has_twin or is_late)
 
 

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from ftkit.config import Settings
 from ftkit.config.run import resumable, run_of
 from ftkit.core import experiment as rule
-from ftkit.core.experiment import Relation
 from ftkit.core.model import Finished
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state import trainings
@@ -111,17 +110,15 @@ class PureWorld:
         name = own.replica_id
         peers = [member.own for member in job.members if member.own.replica_id != name]
         verdict = rule.judge_live(own, peers, job.entries.get(name))
-        if verdict.relation is Relation.OTHER or (peers and directory != job.directory):
+        if not verdict.is_same or (peers and directory != job.directory):
             return self._exit(process, 2)
         if len(peers) < len(job.members):
             return self._exit(process, None if rule.waits_for_name(own, job.entries[name], peers) else 2)
-        process.is_warned |= verdict.relation is Relation.UNKNOWN
         own = replace(own, series=peers[0].series if peers else str(next(self._clock)))
         if not peers and job.end and run.has_ended(job.end.record):
             before, has_ended = job.end.entries.get(name), name in job.end.names
             verdict = rule.judge_finished(own, job.end.last, before, has_ended=has_ended)
-            process.is_warned |= bool(verdict.why)
-            return self._exit(process, 0 if verdict.relation is Relation.SAME else 2)
+            return self._exit(process, 0 if verdict.is_same else 2)
         if not peers and not self._resume(process, job, own, directory):
             return False
         job.entries[name], job.end, job.directory, job.saved_to = own, None, directory, directory
@@ -138,11 +135,10 @@ class PureWorld:
         if stored.job.name != job.name or stored.job.members:
             return self._exit(process, 2)
         verdict = rule.judge_checkpoint(own, stored.identity)
-        if verdict.relation is Relation.OTHER:
+        if not verdict.is_same:
             return self._exit(process, 2)
-        process.is_warned |= verdict.relation is Relation.UNKNOWN
         job.model = set(stored.model)
-        return not stored.is_final or self._exit(process, 0 if verdict.relation is Relation.SAME else 2)
+        return not stored.is_final or self._exit(process, 0)
 
     def _save(self, job, *, is_final):
         if job.directory:

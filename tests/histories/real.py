@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -14,7 +13,6 @@ from pathlib import Path
 from ftkit.etcd.embedded import EtcdServer
 
 _HOST = 'import os, socket\nsocket.gethostname = lambda: os.environ["HISTORY_HOST"]\n'
-_WARNING = re.compile(r"although .*(another experiment|separate experiments)|the checkpoint overrides", re.I)
 _WAITS = "waiting for the exit of its predecessor"
 _LEASE_S = 3
 
@@ -87,7 +85,6 @@ class _World:
         self._observe(process)
 
     def _observe(self, process):
-        process.is_warned = _WARNING.search(self._log(process)) is not None
         process.has_waited = _WAITS in self._log(process)
         with suppress(IndexError):
             process.found, process.has_trained = set(json.loads(self._steps(process)[0])), True

@@ -1,4 +1,4 @@
-"""No history of submissions lets an experiment train another's model silently, or refuses a right restart."""
+"""No history of submissions lets an experiment train another's model, or refuses a right restart."""
 
 import itertools
 import re
@@ -6,7 +6,6 @@ import re
 import pytest
 
 from ftkit.core import experiment
-from ftkit.core.experiment import Relation, Tie
 from tests.histories.plan import KNOWN, histories, play, sample, violations
 from tests.histories.pure import PureWorld
 from tests.histories.real import real_world
@@ -27,7 +26,7 @@ def test_no_history_goes_wrong_in_the_decisions(stride, declares):
 
 
 @pytest.mark.parametrize(
-    ("differences", "symptom"), [([], "another experiment|silently|trained nothing"), (["a key"], "refused")]
+    ("differences", "symptom"), [([], "trained the model|trained nothing"), (["a key"], "refused")]
 )
 def test_the_search_finds_a_wrong_comparison_of_declarations(monkeypatch, differences, symptom):
     monkeypatch.setattr(experiment, "other_keys", lambda ours, theirs: differences)
@@ -35,15 +34,15 @@ def test_the_search_finds_a_wrong_comparison_of_declarations(monkeypatch, differ
 
 
 @pytest.mark.parametrize(
-    ("tie", "relation", "symptom"),
+    ("name", "answer", "symptom"),
     [
-        (Tie.RIVALS, Relation.SAME, "silently trained"),
-        (Tie.NAME, Relation.SAME, "trained"),
-        (Tie.RUN, Relation.OTHER, "was refused"),
+        ("_is_restart", True, "trained"),
+        ("_is_own_number", True, "trained"),
+        ("difference", "a fact", "refused"),
     ],
 )
-def test_the_search_finds_a_wrong_row_of_the_rule(monkeypatch, tie, relation, symptom):
-    monkeypatch.setitem(experiment.RULE, tie, (relation,) * 3)
+def test_the_search_finds_a_wrong_excuse_or_refusal(monkeypatch, name, answer, symptom):
+    monkeypatch.setattr(experiment, name, lambda *_: answer)
     assert symptom in wrong(itertools.islice(histories(), 0, None, 211))[1][0]
 
 

@@ -62,23 +62,26 @@ def test_a_second_experiment_is_refused_even_if_both_start_at_once(keys, registe
     keys.start("b", "0.2")
 
 
-def test_a_member_that_returns_with_another_rate_gets_a_warning(keys):
+def test_a_member_that_returns_with_another_rate_needs_the_flag_unless_its_launcher_has_restarted_it(keys):
     keys.start("a", "0.1")
-    assert not keys.start("b", "0.1", is_named=True).doubt
+    keys.start("b", "0.1", launch="1")
     keys.etcd.revoke(keys.leases.pop())
-    assert "and takes its weights and hyperparameters" in keys.start("b", "0.2").doubt
+    with pytest.raises(JobMismatch, match=r"lr is 0\.2 here.* --accept-changes"):
+        keys.start("b", "0.2", launch="2")
+    keys.start("b", "0.2", launch="1")
+    keys.start("c", "0.3", accepts_changes=True, tuning="t")
 
 
-def test_a_second_array_cannot_take_the_name_of_a_queued_task_unless_it_follows_the_advice(keys):
+def test_a_second_array_cannot_take_the_name_of_a_queued_task(keys):
     first = {"run_id": "slurm-1", "is_named": True, "facts": {"the argument --data": "books"}}
     other = {"run_id": "slurm-2", "is_named": True, "facts": {"the argument --data": "code"}}
     keys.start("a", "0.1", **first)
     keys.start("b", "0.1", **first)
     keys.etcd.revoke(keys.leases.pop())
-    with pytest.raises(JobMismatch, match=r"the argument --data.* set FTKIT_RUN_ID=slurm-1 .*config="):
-        keys.start("b", "0.1", **other)
-    assert not keys.start("c", "0.1", **other | {"run_id": "slurm-1", "has_given_run": True}).doubt
-    assert not keys.start("b", "0.1", **first).doubt
+    for run in ({}, {"run_id": "slurm-1", "has_given_run": True}):
+        with pytest.raises(JobMismatch, match=r"the argument --data.* --accept-changes.*config="):
+            keys.start("b", "0.1", **other | run)
+    keys.start("b", "0.1", **first)
 
 
 def test_another_run_waits_only_if_all_members_are_leaving(keys):
@@ -91,7 +94,7 @@ def test_another_run_waits_only_if_all_members_are_leaving(keys):
         keys.etcd.put(keys.keys.stats_of(name), encode(Stats(replica_id=name, is_leaving=True)))
     assert "which are leaving" in keys.start("a", "0.2", **other)
     keys.leave()
-    assert not keys.start("a", "0.2", **other).doubt
+    assert keys.start("a", "0.2", **other).write
 
 
 def test_a_new_run_is_refused_each_time_and_a_crashed_member_still_exits(keys):

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from ftkit.config import Settings
-from ftkit.core.experiment import Experiment, Relation, compare, for_checkpoint, judge_checkpoint, short_hash
+from ftkit.core.experiment import Experiment, difference, for_checkpoint, judge_checkpoint, short_hash
 from ftkit.core.model import Finished, Run
 from ftkit.errors import QuorumTimeout
 from ftkit.runtime.experiment import own_experiment
@@ -53,9 +53,8 @@ def describe(tmp_path_factory, monkeypatch):
         ({"SIZE": "4"}, "the variable SIZE"),
     ],
 )
-def test_a_doubt_names_what_differs(describe, changes, named):
-    verdict = compare(describe("other", **changes), describe("first"))
-    assert verdict[:2] == (Relation.UNKNOWN, f"it differs from first in {named}")
+def test_a_refusal_names_what_differs(describe, changes, named):
+    assert difference(describe("other", **changes), describe("first")) == f"it differs from first in {named}"
 
 
 @pytest.mark.parametrize(
@@ -63,21 +62,21 @@ def test_a_doubt_names_what_differs(describe, changes, named):
     ["--key-dim", "--eos-token", "--sort-key", "--token", "--low-pass", "--secret-size", "tok.pad_token"],
 )
 def test_an_argument_counts_although_its_name_resembles_a_secret_s(describe, flag):
-    first, other = (describe(f"r{value}", f"{WORDS} {flag}={value}") for value in (1, 2))
-    assert compare(other, first)[:2] == (Relation.UNKNOWN, f"it differs from r1 in the argument {flag}")
-    assert compare(describe("same", f"{WORDS} {flag}=1"), first).relation is Relation.SAME
-    assert first.facts[f"the argument {flag}"] != short_hash(["1"])
+    first, other = (describe(f"r{value}", f"{WORDS} {flag}={value + 2}") for value in (1, 2))
+    assert difference(other, first) == f"it differs from r1 in the argument {flag}"
+    assert not difference(describe("same", f"{WORDS} {flag}=3"), first)
+    assert first.facts[f"the argument {flag}"] != short_hash(["3"])
 
 
 def test_the_words_after_a_credential_count(describe):
     first, other = (describe(data, f"--api-key hunter2 {data}") for data in ("books", "news"))
-    assert compare(other, first).relation is Relation.UNKNOWN
+    assert difference(other, first)
 
 
 def differs_in(describe, variable):
     files = {"train.py": f"print(os.environ['{variable}'])"}
-    first, other = (describe(f"r{value}", files=files, **{variable: value}) for value in "12")
-    return compare(other, first).relation is not Relation.SAME
+    first, other = (describe("r", files=files, **{variable: value}) for value in "12")
+    return bool(difference(other, first))
 
 
 def test_a_variable_counts_although_its_name_resembles_a_place_s_or_a_secret_s(describe):
@@ -97,8 +96,55 @@ def test_no_variable_of_a_launcher_a_host_or_a_login_counts(describe):
 def test_outputs_places_spellings_and_secrets_are_no_differences(describe):
     words = WORDS.replace("=run", " run").replace("key hunter2", "key rotated")
     same = describe("same", words, {"result.json": "{}"}, LOCAL_RANK="3", HF_TOKEN="x", UNREAD="1")
-    assert compare(same, first := describe("first")).relation is Relation.SAME
+    assert not difference(same, first := describe("first"))
     assert b"hunter" not in msgspec.json.encode(first)
+
+
+@pytest.mark.parametrize(
+    ("words", "variables", "is_same"),
+    [
+        ("--fault_tolerance.replica_id={}", {}, True),
+        ("--replica {0} --log-dir=logs/run-{0} --lr 0.1 --epochs 1", {}, True),
+        ("train {}", {"REPLICA_GROUP_ID": "{}"}, True),
+        ("--shard={}", {"FTKIT_REPLICA_INDEX": "{}"}, True),
+        (
+            "--fold={}",
+            {"FTKIT_REPLICA_INDEX": "{}", "FTKIT_DERIVED_NAME": "1", "FTKIT_REPLICA_ID": "t"},
+            False,
+        ),
+        ("--replica {0} --lr 0.{0}", {}, False),
+        ("--replica {0} --data v{0}{0}", {}, False),
+        ("--rank={}", {}, False),
+    ],
+)
+def test_replicas_may_differ_in_their_own_numbers_and_in_nothing_else(describe, words, variables, is_same):
+    first, other = (
+        describe("t", words.format(n), **{name: value.format(n) for name, value in variables.items()})
+        for n in (0, 1)
+    )
+    assert (not difference(other, first)) == judge_checkpoint(other, for_checkpoint(first)).is_same == is_same
+
+
+def test_a_file_that_the_script_names_counts_unless_it_is_an_output(describe):
+    files = {
+        "train.py": "load('recipe.py', 'losses.json')",
+        "recipe.py": "",
+        "losses.json": "",
+        "result.json": "",
+    }
+    first = describe("first", files=files)
+    assert difference(describe("b", files=files | {"recipe.py": "a = 1"}), first).endswith(
+        "the file recipe.py"
+    )
+    assert not difference(describe("c", files=files | {"losses.json": "1", "result.json": "1"}), first)
+
+
+def test_the_arguments_of_a_notebook_s_kernel_do_not_count(monkeypatch):
+    settings, found = Settings.resolve({}), []
+    for name in "ab":
+        monkeypatch.setattr(sys, "argv", ["/lib/ipykernel_launcher.py", "-f", f"kernel-{name}.json"])
+        found.append(own_experiment(settings, [], Training(settings)))
+    assert judge_checkpoint(found[0], for_checkpoint(found[1])).is_same
 
 
 @pytest.mark.parametrize(
@@ -134,9 +180,9 @@ def test_each_of_several_files_with_one_name_counts_in_any_order(describe, edite
     words = ["--model model/default.yaml", "--data data/default.yaml", "--base default.yaml"]
     files = {word.split()[1]: word for word in words}
     first = describe("first", " ".join(words), files)
-    assert compare(describe("same", " ".join(words[::-1]), files), first).relation is Relation.SAME
+    assert not difference(describe("same", " ".join(words[::-1]), files), first)
     other = describe("other", " ".join(words), files | {edited: "# changed"})
-    assert compare(other, first).why == f"it differs from first in the file {edited}"
+    assert difference(other, first) == f"it differs from first in the file {edited}"
 
 
 MOVES = """
@@ -177,7 +223,7 @@ def test_a_file_is_found_although_the_script_has_changed_folder_before_it_import
 def test_a_script_that_has_changed_folder_still_compares_its_files(describe):
     first = describe("first", moves=True)
     other = describe("other", files={"run.yaml": "size: ${oc.env:SIZE,4}"}, moves=True)
-    assert compare(other, first).why == "it differs from first in the file run.yaml"
+    assert difference(other, first) == "it differs from first in the file run.yaml"
 
 
 def as_in_release_0_8(facts, files):
@@ -199,10 +245,11 @@ def test_an_identity_of_release_0_8_means_what_it_has_meant(describe, moves):
     old = as_in_release_0_8(facts, {} if moves else {"train.py": SCRIPT, "run.yaml": "b"})
     saved = for_checkpoint(old)
     same = describe("same", words, files, moves=moves, SIZE="4")
-    assert compare(same, old).relation is judge_checkpoint(same, saved).relation is Relation.SAME
+    assert not difference(same, old)
+    assert judge_checkpoint(same, saved).is_same
     other = describe("other", words.replace("@db", "@db2"), files | {"b/run.yaml": "c"}, moves=moves)
     named = "the argument --db" + ", the file run.yaml" * (not moves)
-    assert compare(other, old).why.endswith(f" in {named}")
+    assert difference(other, old).endswith(f" in {named}")
     assert judge_checkpoint(other, saved).why.endswith(f" in {named}")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,15 +10,6 @@ import torch
 from torch import nn
 
 import ftkit
-
-PAGE = Path(__file__).parents[2] / "docs/changing-models.md"
-
-
-def documented(name: str, **names: object) -> Any:
-    """Run the snippet of the documentation that defines `name`, and return that object."""
-    snippets = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), flags=re.S | re.M)
-    exec(next(one for one in snippets if f" {name}(" in one), names)
-    return names[name]
 
 
 def nothing(*_: object) -> None:
@@ -53,8 +43,8 @@ class Script:
         batch = torch.randn(4, 4, generator=torch.Generator().manual_seed(step))
         (self.net(batch) - batch).square().mean().backward()
 
-    def train(self, folder: Path, steps: int, prepare: Any = nothing) -> Script:
-        with ftkit.Manager(state=self.state, alone=True, checkpoint_dir=folder) as manager:
+    def train(self, folder: Path, steps: int, prepare: Any = nothing, **settings: Any) -> Script:
+        with ftkit.Manager(state=self.state, alone=True, checkpoint_dir=folder, **settings) as manager:
             ftkit.DistributedDataParallel(manager, self.model)
             optimizer = ftkit.Optimizer(manager, self.optimizer)
             prepare(manager)

@@ -485,7 +485,6 @@ class Checkpointer(Feature):
         The record of a later training would also keep a restart from repeating an unsaved earlier one.
         """
         has_failed = unsaved_code() > 0 if self._training else self._has_failed
-        has_failed |= self.contents.ownership.lacks_result
         return has_failed or not is_result_stored(self._rank.version, self._saver.saved)
 
     def before_exit(self, *, ended: bool) -> None:

@@ -210,14 +210,14 @@ class Contents:
             switch.check_names()
         return destination(switch.destination(), switch.stored.tree, switch.stored.tensors)
 
-    def load(self, state: object, live: object, *, is_rebuild: bool) -> None:
-        """Load a checkpoint's state into the script's objects, whose own state is `live`."""
+    def load(self, state: object, live: object, *, is_rebuild: bool, retunes: bool = False) -> None:
+        """Load a checkpoint's state into the script's objects, whose own state is `live`; see `Edits`."""
         inner = state.pop(INNER, None) if isinstance(state, dict) else None
         if self.edits is None:
             report_overrides(state, live)
             self._registry.load(state, is_rebuild=is_rebuild)
         else:
-            self.edits.load(state, live, is_rebuild=is_rebuild)
+            self.edits.load(state, live, is_rebuild=is_rebuild, retunes=retunes)
         if self.local is not None and inner is not None:
             self.local.load_inner(inner)
 

@@ -1,6 +1,6 @@
 """Fit the state in a checkpoint to a script that the user has edited since, and report the differences.
 
-The code comes from the script and the numbers from the checkpoint. The result is the state that a peer with
+The code comes from the script and the weights from the checkpoint. The result is the state that a peer with
 the edited script would have sent, so it is loaded like any other state.
 """
 
@@ -12,29 +12,20 @@ from itertools import chain
 from typing import Any
 
 import msgspec
-import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import JobMismatch
-from ftkit.runtime.state.digest import checksum, plain_tensors
+from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistry
 from ftkit.runtime.state.structure.edits import StructureEdits, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
 from ftkit.runtime.state.tree import tensors_in, walk
+from ftkit.runtime.state.tuning import BASE_RATES, SCHEDULE, START_RATES, has_stepped
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
 logger = ResultLogger(__name__)
-
-_SCHEDULE = (
-    *("T_max", "T_0", "T_mult", "eta_min", "total_iters", "total_steps", "total_size", "step_size", "gamma"),
-    *("milestones", "_milestones", "factor", "start_factor", "end_factor", "power", "patience", "min_lrs"),
-    *("t_initial", "warmup_t", "decay_t", "decay_rate", "lr_min", "warmup_lr_init"),
-)
-"""The arguments that the schedulers of torch and timm keep in their state dicts, and never change."""
-_BASE_RATES = ("initial_lr", "max_lr", "min_lr")
-"""The constants that schedulers store in an optimizer's parameter groups."""
 
 
 class Edits:
@@ -45,7 +36,7 @@ class Edits:
         self._registry = registry
         description = registry.structure()
         self._start = facts_of(description)
-        self._is_trained = is_trained or any(map(_has_stepped, registry.optimizers()))
+        self._is_trained = is_trained or any(map(has_stepped, registry.optimizers()))
         self._options = [] if self._is_trained else description["options"]
         self.record = {"start": msgspec.json.encode(self._start).decode(), "start_options": self._options}
         """What a checkpoint stores about the setup, as part of the description of the structure."""
@@ -53,10 +44,12 @@ class Edits:
         """Whether the loaded state has tensors that did not come from the checkpoint."""
         self._kept: list[str] = []
         self._overridden: list[str] = []
-        self._is_scheduled = self._has_reported = self._is_ahead = False
+        self._is_scheduled = self._has_reported = self._is_ahead = self._retunes = False
 
-    def load(self, saved: Any, live: Any, *, is_rebuild: bool) -> None:
+    def load(self, saved: Any, live: Any, *, is_rebuild: bool, retunes: bool) -> None:
         """Load the state `saved` into the script, whose own state is `live`. Log the differences once.
+
+        With `retunes`, the script's hyperparameters and schedules replace those of the checkpoint.
 
         Raises:
             JobMismatch: the checkpoint belongs to another model.
@@ -71,6 +64,11 @@ class Edits:
         found = None
         theirs = state.pop(STRUCTURE, None)
         own = live.get(STRUCTURE)
+        tuning = self._registry.tuning
+        tuning.in_force = "", (theirs or {}).get("start_options", [])  # The state may say more.
+        if self._is_trained:
+            tuning.forget()
+        self._retunes = retunes and tuning.can_apply
         if theirs is not None and own is not None:
             found = StructureEdits(theirs, own, self._start)
             self._kept += ["torch.compile"] * found.compiles_differently + _listed(found.kept)
@@ -79,8 +77,8 @@ class Edits:
         state = self._fit(state, live, found)
         if found is not None:
             state[STRUCTURE] = found.description()
-        self._registry.load(state, is_rebuild=is_rebuild, edits=self._kept)
-        if found is not None:
+        self._registry.load(state, is_rebuild=is_rebuild, edits=self._kept, retunes=self._retunes)
+        if found is not None and not self._retunes:
             self._compare_options(theirs, own["options"], self._registry.structure()["options"])
         self._report()
 
@@ -122,7 +120,12 @@ class Edits:
             return _fit_optimizer(saved, live, [] if found is None else found.groups)
         if SCHEDULER_KEYS & live.keys() or "_schedulers" in live:
             self._is_scheduled = True
-            for key in _SCHEDULE:
+            is_known = self._registry.tuning.knows_schedulers
+            if self._retunes and not is_known:  # It takes up its new rates, but cannot be stepped again.
+                saved.update(
+                    {key: [*live[key], *saved[key][len(live[key]) :]] for key in START_RATES if key in live}
+                )
+            for key in () if self._retunes and is_known else SCHEDULE:
                 if key in saved and key in live and str(saved[key]) != str(live[key]):
                     self._overridden.append(f"the scheduler's {key} is {saved[key]}, not {live[key]}")
         for key in saved.keys() & live.keys():
@@ -143,9 +146,9 @@ class Edits:
             if loaded.get(place, value) == value or (key == "lr" and base in wanted and base in theirs):
                 continue
             if self._is_trained:  # The value is from another moment of the training, unless it is constant.
-                is_edited = key in _BASE_RATES or (earlier.get(place) == loaded[place] and not self._is_ahead)
+                is_edited = key in BASE_RATES or (earlier.get(place) == loaded[place] and not self._is_ahead)
             elif place not in earlier:
-                is_edited = key in _BASE_RATES or not self._is_scheduled
+                is_edited = key in BASE_RATES or not self._is_scheduled
             elif is_edited := earlier[place] == loaded[place]:
                 if place in start:  # The next resume must warn too.
                     self._options[optimizer][group][key] = loaded[place]
@@ -163,13 +166,6 @@ class Edits:
         if text and not self._has_reported:
             logger.warning("the script differs from the checkpoint. %s See docs/changing-models.md", text)
         self._has_reported = True
-
-
-def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether an optimizer has the state of earlier steps, which the script must have loaded."""
-    states = [one for one in optimizer.state.values() if isinstance(one, Mapping)]
-    values = [one.get(key) for one in states for key in ("exp_avg", "momentum_buffer", "square_avg")]
-    return checksum(tensors_in(values)) != checksum([])
 
 
 def _has_advanced(state: object) -> bool:
@@ -192,7 +188,7 @@ def report_overrides(saved: Any, live: Any, *, has_same_rates: bool = False) -> 
         if type(saved) is list and type(live) is list:
             yield from chain.from_iterable(map(compare, saved, live))
         elif isinstance(saved, Mapping) and isinstance(live, Mapping):
-            constants = _SCHEDULE if SCHEDULER_KEYS & live.keys() else _BASE_RATES
+            constants = SCHEDULE if SCHEDULER_KEYS & live.keys() else BASE_RATES
             for key in (key for key in live if key in saved):
                 is_set_once = key == "lr" and not (has_same_rates or "initial_lr" in saved)
                 is_constant = key in constants or is_set_once

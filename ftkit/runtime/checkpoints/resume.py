@@ -314,8 +314,10 @@ class Resumer:
             state = switch.convert(stored)
             is_rebuild = self._agree(self._contents.is_rebuild(state))
             self.may_overshoot = self._agree(self._contents.may_overshoot(checkpoint))
+            # A branch from `resume_from` is made to differ, so it needs no acceptance.
+            retunes = self._contents.ownership.accepts_changes or store is self._source
             try:
-                self._contents.load(state, live, is_rebuild=is_rebuild)
+                self._contents.load(state, live, is_rebuild=is_rebuild, retunes=retunes)
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
         rank.resume(version_of(checkpoint)._replace(step=switch.step))

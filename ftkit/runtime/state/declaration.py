@@ -55,14 +55,20 @@ def declare(config: object, exclude_keys: Iterable[str]) -> Declaration | None:
             f"{type(config).__name__}; convert it to a dict"
         )
     found: dict[str, list[object]] = {}  # A key with a dot can have the same name as a nested one.
-    for key, value in _leaves(entries, "", excluded):
+    attributes: list[str] = []
+    for key, value in _leaves(entries, "", excluded, attributes):
         found.setdefault(key, []).append(value)
     if len(found) > _MOST_KEYS:
         raise ConfigError(
             f"config has {len(found)} keys, but the limit is {_MOST_KEYS}; name its largest parts in "
             "config_exclude_keys, or replace them with a hash"
         )
-    return Declaration({key: _hash(key, values) for key, values in sorted(found.items())}, excluded)
+    hashes = {key: _hash(key, values) for key, values in sorted(found.items())}
+    return Declaration(hashes, excluded, tuple(sorted(attributes)))
+
+
+class _Attribute(str):
+    """The name of a public attribute of a dataclass that is none of its fields."""
 
 
 def _as_mapping(value: object) -> Mapping[object, object] | None:
@@ -70,28 +76,37 @@ def _as_mapping(value: object) -> Mapping[object, object] | None:
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-        return dict([*fields.items(), (CLASS, type(value).__name__)])  # Two options may differ only in that.
+        own = getattr(value, "__dict__", {})
+        others = [(_Attribute(key), own[key]) for key in own if key not in fields and key[0] != "_"]
+        # Two options may differ only in their class.
+        return dict([*fields.items(), *others, (CLASS, type(value).__name__)])
     return dict(vars(value).items()) if isinstance(value, argparse.Namespace | SimpleNamespace) else None
 
 
 def _leaves(
-    entries: Mapping[object, object], prefix: str, excluded: Sequence[str]
+    entries: Mapping[object, object], prefix: str, excluded: Sequence[str], attributes: list[str]
 ) -> Iterator[tuple[str, object]]:
-    """Yield the name and the plain value of each key. An excluded key is not read, so it is not resolved."""
+    """Yield the name and the plain value of each key. An excluded key is not read, so it is not resolved.
+
+    The names of the attributes that are no fields are added to `attributes`.
+    """
     for key in entries:
         name = prefix + without_renewable(str(key))
         if is_excluded(name, excluded) or is_credential(name):
             continue
+        attributes += [name] * isinstance(key, _Attribute)
         try:
             value = entries.get(key, "???")  # Hydra gives the default for a key that still lacks its value.
             inner = dict[object, object](enumerate(_items(value))) if _has_keys(value) else _as_mapping(value)
             if inner:
-                yield from _leaves(inner, f"{name}.", excluded)
+                yield from _leaves(inner, f"{name}.", excluded, attributes)
             else:  # An empty mapping may select an option by its name alone.
                 yield name, _plain(value) if inner is None else {}
-        except ConfigError:
-            raise
         except Exception as error:  # The message of another library's error may quote a secret.
+            if isinstance(key, _Attribute):  # It holds an object that the class has built, such as a logger.
+                continue
+            if isinstance(error, ConfigError):
+                raise
             why = error if isinstance(error, _Incomparable) else f"reading it raises {type(error).__name__}"
             raise ConfigError(f"the key {name} of config cannot be compared: {why}. {_LEAVE_OUT}") from None
 

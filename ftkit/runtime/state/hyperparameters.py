@@ -39,7 +39,7 @@ class Hyperparameters:
         self._groups = []
         self._values = []
         for number, optimizer in enumerate(optimizers):
-            keys = _compared(tuple(getattr(optimizer, "defaults", ())))
+            keys = compared_keys(tuple(getattr(optimizer, "defaults", ())))
             for index, group in enumerate(optimizer.param_groups):
                 if not (exempt and all(parameter in exempt for parameter in group["params"])):
                     self._groups.append((number, type(optimizer).__name__, index, keys))
@@ -69,7 +69,7 @@ def as_constructed(optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, str
             ("default ", [defaults]),
         ):
             if groups:
-                for key in _compared(tuple(defaults)):
+                for key in compared_keys(tuple(defaults)):
                     values = _plain((group.get(f"initial_{key}", group.get(key)) for group in groups), True)
                     found[f"{kind}{key} of {name}"] = _short(", ".join(map(str, dict.fromkeys(values))))
     return found
@@ -94,7 +94,8 @@ def _short(text: str) -> str:
 
 
 @cache
-def _compared(defaults: tuple[str, ...]) -> tuple[str, ...]:
+def compared_keys(defaults: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the names of an optimizer's hyperparameters, given the keys of its `defaults`."""
     return tuple(sorted({"lr", *defaults} - _KERNEL_CHOICES))
 
 

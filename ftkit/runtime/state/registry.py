@@ -36,6 +36,7 @@ from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.structure.strides import adopt_strides, align_fused_state, strides_of
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
+from ftkit.runtime.state.tuning import Tuning
 from ftkit.runtime.state.untrained import unmark
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.errors import UnsupportedState
@@ -119,6 +120,7 @@ class StateRegistry:
         self.rewind = Rewind(self.script_parts, self._of_trained_models)
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
+        self.tuning = Tuning()
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.has_warned_of_schedule = False
@@ -338,6 +340,7 @@ class StateRegistry:
         is_rebuild: bool | None = None,
         edits: list[str] | None = None,
         own: object = None,
+        retunes: bool = False,
     ) -> None:
         """Restore the structure of the models and optimizers, then pass each part its received state.
 
@@ -347,6 +350,7 @@ class StateRegistry:
 
         Pass a list as `edits` if the state comes from a checkpoint. See the attribute of that name.
         `own` saves time as in `is_rebuild`. The script must not have run since it was saved.
+        With `retunes`, the script's hyperparameters and schedules replace those in `state`.
 
         Raises:
             JobMismatch: the state does not fit this replica's objects. A retry would fail too.
@@ -369,6 +373,8 @@ class StateRegistry:
             adopt_strides(self.named_parameters(), self._optimizers, description["strides"])
         elif description:
             align_fused_state(self._optimizers)
+        self.tuning.is_due |= retunes and self.tuning.can_apply
+        self.tuning.settle()
         for callback in self.after_load:
             callback()
         self.received = True
@@ -502,6 +508,12 @@ class StateRegistry:
         """Return a hash of all declared state that must be equal on all replicas, without `omitted`."""
         exempt = self.uncompared().union(omitted)
         return digest(self.stored_parameters(), self._optimizers, exempt)
+
+    def record_tuning(self) -> None:
+        """Remember how the script has set up its optimizers and schedulers; see `Tuning`."""
+        loads = [load for load, _ in self._parts.values()]
+        owners = [one for load in loads for one in getattr(load, "args", [getattr(load, "__self__", None)])]
+        self.tuning.record(self._optimizers, [*self.objects.by_name.values(), *owners, *self._wrappers])
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
         """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""

@@ -6,6 +6,7 @@ import copy
 import logging
 import re
 from collections.abc import Callable
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,10 @@ from torch.nn.utils import prune
 from torch.optim import lr_scheduler
 
 import ftkit
-from ftkit.errors import CheckpointMismatch
+from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.runtime.checkpoints.contents import Contents
 from tests.support.checkpoint_job import Job
-from tests.support.edited_script import Net, Script, documented, nothing
+from tests.support.edited_script import Net, Script, nothing
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 
@@ -184,45 +185,70 @@ def scheduled(kind: str, length: int, **options: Any) -> Script:
 
 @pytest.mark.parametrize("kind", SCHEDULES)
 @pytest.mark.filterwarnings("ignore:The epoch parameter")  # from the SequentialLR of torch 2.7
-def test_a_new_schedule_is_reported_and_the_documented_lines_apply_it(
+def test_an_accepted_schedule_gives_the_rates_that_it_would_have_given_from_the_start(
     tmp_path: Path, warned: Any, kind: str
 ) -> None:
     for steps in (3, 4):
         scheduled(kind, 6).train(tmp_path / "job", steps)
     assert not warned(), "the schedule alone has moved the rate"
-    new = scheduled(kind, 9, lr=0.01)
-    replay = documented("replayer")(new.state["schedule"])
-    new.train(tmp_path / "job", 8, lambda manager: manager.on_heal(replay))
-    assert re.search(r"overrides the script: the scheduler's \w+ is 6, not 9", text := warned())
-    assert kind == "one cycle" or "learning rate (initial_lr) is 0.1, not 0.01" in text
-    assert new.rates == scheduled(kind, 9, lr=0.01).train(tmp_path / "fresh", 8).rates[4:]
+    new = scheduled(kind, 9, lr=0.01).train(tmp_path / "job", 6, accept_changes=True)
+    later = scheduled(kind, 9, lr=0.01).train(tmp_path / "job", 8)
+    assert not warned()
+    assert new.rates + later.rates == scheduled(kind, 9, lr=0.01).train(tmp_path / "fresh", 8).rates[4:]
 
 
-def test_a_new_rate_is_reported_on_each_resume_until_it_is_applied(tmp_path: Path, warned: Any) -> None:
+def test_a_new_rate_is_refused_before_any_harm_and_applies_once_it_is_accepted(tmp_path: Path) -> None:
+    old = Script().train(tmp_path, 2)
+    folders = set(tmp_path.glob("step-*"))
+    refused = Script(lr=1e-4, weight_decay=0.5)
+    with pytest.raises(CheckpointDirInUse, match=r"lr of AdamW is 0\.0001 here, and 0\.1 .*--accept-changes"):
+        refused.train(tmp_path, 9, checkpoint_every=1)
+    assert (refused.rates, set(tmp_path.glob("step-*"))) == ([], folders)
+    Script(lr=1e-4, weight_decay=0.5).train(tmp_path, 3, accept_changes=True)
+    old.optimizer.param_groups[0].update(lr=1e-4, weight_decay=0.5)
+    assert_same(Script(lr=1e-4, weight_decay=0.5).train(tmp_path, 5), old.train_plainly(range(2, 5)))
+
+
+def test_a_branch_trains_at_its_own_rate(tmp_path: Path) -> None:
+    Script().train(tmp_path / "spike", 2)
+    assert Script(lr=0.01).train(tmp_path / "calm", 3, resume_from=tmp_path / "spike").rates == [0.01]
+
+
+def test_an_accepted_rate_applies_if_a_schedule_is_added_or_removed_too(tmp_path: Path) -> None:
     Script().train(tmp_path, 2)
-    for steps in (3, 4):
-        assert Script(lr=1e-4).train(tmp_path, steps).rates == [0.1]
-        assert "learning rate (lr) is 0.1, not 0.0001" in warned()
-    new = Script(lr=1e-4)
-    new.train(tmp_path, 5, lambda manager: documented("apply_rate", manager=manager, optimizer=new.optimizer))
-    warned()
-    assert (new.rates, Script(lr=1e-4).train(tmp_path, 6).rates, warned()) == ([1e-4], [1e-4], "")
+    assert scheduled("linear", 4, lr=0.4).train(tmp_path, 4, accept_changes=True).rates == pytest.approx(
+        [0.4, 0.3]
+    )
+    assert Script(lr=0.05).train(tmp_path, 5, accept_changes=True).rates == [0.05]
 
 
-@pytest.mark.parametrize("rate", [0.1, 0.001])
-def test_a_new_rate_is_reported_if_a_schedule_is_added_too(tmp_path: Path, warned: Any, rate: float) -> None:
-    Script().train(tmp_path, 2)
-    scheduled("linear", 9, lr=rate).train(tmp_path, 3)
-    assert ("learning rate (lr) is 0.1" in warned()) == (rate == 0.001)
+@pytest.mark.parametrize("kind", ["by hand", "plateau", "own functions", "tensor"])
+def test_a_rate_that_training_has_lowered_stays_as_far_below_an_accepted_one(
+    tmp_path: Path, kind: str
+) -> None:
+    def train(folder: str, steps: int, rate: float) -> list[float]:
+        script = Script(lr=torch.tensor(rate) if kind == "tensor" else rate)
+        optimizer, prepare, rates = script.optimizer, nothing, []
+        if kind == "plateau":
+            schedule = script.state["schedule"] = lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, 0)
+        elif kind == "own functions":
+            schedule = lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
+            functions = (lambda state: schedule.load_state_dict(state)), (lambda: schedule.state_dict())
+            prepare = methodcaller("register_state_dict_fn", "schedule", *functions)
 
+        def lower(_: Script, step: int) -> None:
+            rates.append(float(optimizer.param_groups[0]["lr"]))
+            if kind in ("by hand", "tensor"):
+                optimizer.param_groups[0]["lr"] /= 2
+            else:
+                schedule.step(*[-step] * (kind == "plateau"))
 
-def test_a_rate_that_the_loop_lowers_is_reported_only_after_an_edit(tmp_path: Path, warned: Any) -> None:
-    def halve(script: Script, _: int) -> None:
-        script.optimizer.param_groups[0]["lr"] /= 2
+        script.during = lower
+        script.train(tmp_path / folder, steps, prepare, accept_changes=True)
+        return rates
 
-    for steps, rate in ((2, 0.1), (3, 0.1), (4, 0.5)):
-        Script(during=halve, lr=rate).train(tmp_path, steps)
-        assert ("learning rate" in warned()) == (rate == 0.5)
+    train("job", 3, 0.1)
+    assert train("job", 5, 0.4) + train("job", 6, 0.4) == pytest.approx(train("fresh", 6, 0.4)[3:])
 
 
 @pytest.mark.slow

@@ -17,8 +17,8 @@ from omegaconf import OmegaConf
 
 import ftkit
 from ftkit.config import Settings
-from ftkit.core.declaration import other_keys
-from ftkit.core.experiment import Relation, for_checkpoint, judge_checkpoint, short_hash
+from ftkit.core.declaration import Declaration, other_keys
+from ftkit.core.experiment import for_checkpoint, judge_checkpoint, short_hash
 from ftkit.errors import CheckpointDirInUse, ConfigError
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state.declaration import declare
@@ -129,6 +129,23 @@ def test_an_edit_in_hydra_s_folder_differs_and_its_timestamps_need_not_be_resolv
         declare(composed(0.1), ())
 
 
+@dataclasses.dataclass(init=False)
+class Quantization:
+    method: str = "bits"
+
+    def __init__(self, kind):
+        self.kind, self._cache, self.log = kind, kind, sys.stderr
+
+
+def test_a_dataclass_s_other_attributes_count_unless_the_other_side_is_of_release_0_9():
+    ours, theirs = ({"part": Quantization(kind)} for kind in ("nf4", "fp4"))
+    assert differing(ours, theirs) == ["part.kind"]
+    hashes = declare(ours, ["part.kind"]).hashes
+    old = msgspec.convert({"hashes": hashes}, Declaration)
+    assert other_keys(declare(ours, ()), old) == other_keys(old, declare(ours, ())) == []
+    assert other_keys(declare(ours, ()), Declaration(hashes, (), ())) == ["the key part.kind"]
+
+
 def looped():
     config = {}
     config["self"] = config
@@ -172,9 +189,9 @@ def test_a_declared_experiment_depends_on_no_argument_file_variable_or_trial(job
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(PLAIN, None), (None, PLAIN), ({}, None)])
-def test_a_checkpoint_is_neither_trusted_nor_refused_if_only_one_side_declares(job, ours, theirs):
+def test_a_checkpoint_is_refused_if_only_one_side_declares(job, ours, theirs):
     verdict = judge_checkpoint(described(job, ours), for_checkpoint(described(job, theirs)))
-    assert verdict.relation is Relation.UNKNOWN
+    assert not verdict.is_same
     assert "only one of them has a config" in verdict.why
 
 

@@ -1,0 +1,75 @@
+"""Hash the files that no argument names: the user's own modules, and those that the script's text names.
+
+A module is the user's own if it lies below the script's folder or the start folder, and is not installed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import sysconfig
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+
+from ftkit.checkpoint.limits import GLANCE_S, limited, request
+from ftkit.config.paths import escape_path
+from ftkit.core.experiment import short_hash
+from ftkit.errors import StorageError
+from ftkit.runtime.start_folder import start_folders
+
+READ_BYTES = 1 << 20
+"""How much of a file is compared, together with its size. A larger file is data, not a configuration."""
+_MOST_FILES = 2000
+"""The limit that keeps a replica's entry below the size that etcd accepts."""
+_NAMED = re.compile(rb"""['"]([\w./-]{1,200}\.(?:py|ya?ml|toml|gin))['"]""")
+"""A path in the script's text. JSON is left out, because scripts often write their results in it."""
+_NOT_OWN = ("ftkit", "transport", "__main__", "__mp_main__")
+
+
+def hash_own_files(script: bytes) -> dict[str, str]:
+    """Return a hash of each file by a name that is the same on all hosts, given the script's text."""
+    home = Path(getattr(sys.modules["__main__"], "__file__", None) or "script").absolute().parent
+    folders = [start_folders()[0].absolute(), home]
+    modules = _own_modules(folders)
+    found: dict[str, str] = {}
+
+    def read() -> None:
+        for name in sorted(map(os.fsdecode, set(_NAMED.findall(script)))):
+            if paths := [folder / name for folder in folders if (folder / name).is_file()]:
+                found[str(Path(name))] = _hash(paths[0])
+        for name in sorted(modules)[:_MOST_FILES]:
+            found[name] = _hash_once(modules[name])
+
+    # A joiner must not wait for a mount that hangs, so the other files are then left out.
+    with suppress(OSError, StorageError), limited(GLANCE_S):
+        request("read the script's modules", read)
+    return {escape_path(name): value for name, value in found.copy().items() if value}
+
+
+def _own_modules(folders: list[Path]) -> dict[str, Path]:
+    roots = tuple(os.path.join(folder, "") for folder in folders)
+    library = os.path.join(sysconfig.get_path("stdlib"), "")
+    found = {}
+    for name, module in sys.modules.copy().items():
+        if not issubclass(type(module), ModuleType) or name.partition(".")[0] in _NOT_OWN:
+            continue
+        file = object.__getattribute__(module, "__dict__").get("__file__")  # A lazy module would load itself.
+        if not (isinstance(file, str) and file.endswith(".py") and file.startswith(roots)):
+            continue
+        if not (file.startswith(library) or re.search("/(site|dist)-packages/", file)):
+            ending = "/__init__.py" if file.endswith("/__init__.py") else ".py"
+            found[name.replace(".", "/") + ending] = Path(file)
+    return found
+
+
+def _hash(path: Path) -> str:
+    with suppress(OSError), path.open("rb") as file:
+        return short_hash((path.stat().st_size, file.read(READ_BYTES)))
+    return ""
+
+
+_hash_once = cache(_hash)
+"""A process keeps running a module as it was, whatever becomes of the file."""
