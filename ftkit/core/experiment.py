@@ -32,6 +32,11 @@ _NO_RETUNING = (
     "stop all replicas, and resume with --accept-changes. A running job can take new hyperparameters only "
     "if the script loads no optimizer state of its own, and passes its schedulers to ftkit as objects"
 )
+_OF_A_PLACE = re.compile(
+    r"(?i)the (argument|key) (.*[-.])?(replica([-_]?group)?[-_]?(id|index|rank)|(node|machine|local)[-_]rank"
+    r"|(\w+_)?(host(name)?|addr(ess)?|port)|bind|advertise|etcd|lighthouse|device|gpu|accept[-_]changes)"
+)
+"""The arguments and keys whose names say that they do not decide what is trained."""
 _ACCEPTED = " (accepted)"
 
 
@@ -68,7 +73,7 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     files: dict[str, str] = {}
     """A hash of the script, of its own modules and of its configuration files, by the file's path."""
     numbered: dict[str, str] = {}
-    """For each fact or key that holds this replica's number, a hash of the value without that number."""
+    """For each fact or key that holds this replica's number or name, a hash of the value without it."""
     options: dict[str, str] = {}
     """The optimizers' hyperparameters, as the script has set them."""
     tuning: str = ""
@@ -104,7 +109,7 @@ def short_hash(value: object) -> str:
 def difference(ours: Experiment, theirs: Experiment) -> str:
     """Describe how two starts differ in what they train, or return "" if they do not."""
     reasons = _other_options(ours, theirs)[:1]
-    if facts := [name for name in _other_facts(ours, theirs) if not _is_own_number(name, ours, theirs)]:
+    if facts := [name for name in _other_facts(ours, theirs) if not _is_of_place(name, ours, theirs)]:
         more = f" and {len(facts) - _MOST_NAMED} more" if facts[_MOST_NAMED:] else ""
         reasons += [f"it differs from {_start_of(ours, theirs)} in {', '.join(facts[:_MOST_NAMED])}{more}"]
     return "; ".join(reasons)
@@ -121,7 +126,7 @@ def judge_live(ours: Experiment, peers: Sequence[Experiment], before: Experiment
         if _is_restart(ours, before):
             peers = [peer for peer in peers if _is_other_trial(ours, peer)]
         # A value that has changed since the last start only happens to equal the replica's number.
-        changed = [name for name in _other_facts(ours, before) if not _is_own_number(name, ours, before)]
+        changed = [name for name in _other_facts(ours, before) if not _is_of_place(name, ours, before)]
         ours = replace(
             ours, numbered={name: one for name, one in ours.numbered.items() if name not in changed}
         )
@@ -280,8 +285,11 @@ def _is_array(one: Experiment) -> bool:
     return re.fullmatch(r"slurm-\d+", one.run_id) is not None
 
 
-def _is_own_number(name: str, ours: Experiment, theirs: Experiment) -> bool:
-    """Return whether a fact differs only in the replicas' numbers. Earlier releases have not marked those."""
+def _is_of_place(name: str, ours: Experiment, theirs: Experiment) -> bool:
+    """Return whether a fact says only which replica this is, or where it runs."""
+    if _OF_A_PLACE.fullmatch(name):
+        return True
+    # Earlier releases have not marked the facts that hold a replica's number.
     is_unmarked = theirs.revision < REVISION and name in theirs.facts
     return name in ours.numbered and (is_unmarked or ours.numbered[name] == theirs.numbered.get(name))
 

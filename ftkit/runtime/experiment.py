@@ -65,13 +65,15 @@ _OF_THE_PLACE = re.compile(
     r"|JOB_COMPLETION_INDEX|(PYTHON|LD_LIBRARY_)?PATH|PWD|USER|TERM|TMP(DIR)?|_"
 )
 """The variables that say where and how a process runs. Any other variable may decide what it trains."""
-_HOSTS = {"ipykernel_launcher.py", "colab_kernel_launcher.py", "default_worker.py"}
-"""The programs in which notebooks and Ray run a user's code. Their arguments are not the user's."""
+_HOSTS = {"ipykernel_launcher.py", "colab_kernel_launcher.py", "default_worker.py", "_submit.py"}
+"""The programs in which notebooks, Ray and submitit run a user's code. Their arguments are not the user's."""
 _OF_A_NUMBER = re.compile(
     r"(?i)the (argument|key) (.*[-_.])?"
     r"((replica|replica[-_]?group|group)[-_]?(id|index|rank)|replica|(node|machine|local)[-_]rank)"
 )
 """The arguments and keys whose names say that they hold the number of a replica."""
+_OF_A_LABEL = re.compile(r"(?i)without a flag|name|replica|role|(?<![a-z])(id|log|out|output|save|dump)")
+"""The facts in which a replica's name is only a label. In `--data`, the same word may select a dataset."""
 _OF_AN_OUTPUT = re.compile(
     r"(?i)(?<![a-z])(out(put)?|log|result|metric|stat|report|summary|history)s?(?![a-z])"
 )
@@ -136,7 +138,7 @@ def _with_command(own: Experiment, settings: Settings) -> Experiment:
         command="" if may_hold_secret(repr(command)) else former.command,
         facts={name: stored_hash(name, value) for name, value in facts.items()},
         files=hashes,
-        numbered=_numbered(facts, _own_numbers(settings, facts)),
+        numbered=_numbered(facts, _own_numbers(settings, facts), settings.replica_id),
         former=former,
     )
 
@@ -163,11 +165,14 @@ def _own_numbers(settings: Settings, facts: Mapping[str, object]) -> set[str]:
     return {number for text in texts for number in re.findall(r"\d+", text)[-1:]}
 
 
-def _numbered(facts: Mapping[str, object], numbers: set[str]) -> dict[str, str]:
-    """Return a hash of each fact that holds one of these numbers, as in `logs/replica-3`, without it."""
+def _numbered(facts: Mapping[str, object], numbers: set[str], replica_id: str) -> dict[str, str]:
+    """Return a hash of each fact that holds the replica's number or name, as in `logs/run-3`, without it."""
     found = {}
     for name, value in facts.items():
-        text = re.sub(r"\d+(\.\d+)*", lambda one: "#" if one[0] in numbers else one[0], repr(value))
+        text = repr(value)
+        if _OF_A_LABEL.search(name):
+            text = re.sub(rf"(?<![^\W_]){re.escape(replica_id)}(?![^\W_])", "#", text)
+        text = re.sub(r"\d+(\.\d+)*", lambda one: "#" if one[0] in numbers else one[0], text)
         if text != repr(value):
             found[name] = stored_hash(name, text)
     return found

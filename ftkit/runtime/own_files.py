@@ -1,4 +1,4 @@
-"""Hash the files that no argument names: the user's own modules, and those that the script's text names.
+"""Hash the files that no argument names: own modules, Hydra's choices, and those in the script's text.
 
 A module is the user's own if it lies below the script's folder or the start folder, and is not installed.
 """
@@ -34,12 +34,14 @@ def hash_own_files(script: bytes) -> dict[str, str]:
     home = Path(getattr(sys.modules["__main__"], "__file__", None) or "script").absolute().parent
     folders = [start_folders()[0].absolute(), home]
     modules = _own_modules(folders)
+    composed = _of_hydra()
     found: dict[str, str] = {}
 
     def read() -> None:
         for name in sorted(map(os.fsdecode, set(_NAMED.findall(script)))):
             if paths := [folder / name for folder in folders if (folder / name).is_file()]:
                 found[str(Path(name))] = _hash(paths[0])
+        found.update({name: _hash(path) for name, path in composed.items() if path.is_file()})
         for name in sorted(modules)[:_MOST_FILES]:
             found[name] = _hash_once(modules[name])
 
@@ -63,6 +65,18 @@ def _own_modules(folders: list[Path]) -> dict[str, Path]:
             ending = "/__init__.py" if file.endswith("/__init__.py") else ".py"
             found[name.replace(".", "/") + ending] = Path(file)
     return found
+
+
+def _of_hydra() -> dict[str, Path]:
+    """Return where the files may be from which Hydra has composed the script's configuration."""
+    hydra = getattr(sys.modules.get("hydra.core.hydra_config"), "HydraConfig", None)
+    if hydra is None or not hydra.initialized():
+        return {}
+    own = hydra.get()
+    choices = [f"{group.partition('@')[0]}/{option}" for group, option in own.runtime.choices.items()]
+    names = [f"{str(name).removesuffix('.yaml')}.yaml" for name in (own.job.config_name, *choices)]
+    sources = [one for one in own.runtime.config_sources if one.schema == "file"]
+    return {f"{Path(one.path).name}/{name}": Path(one.path, name) for one in sources for name in names}
 
 
 def _hash(path: Path) -> str:

@@ -86,6 +86,7 @@ def test_an_unchanged_script_resumes_from_s3(box):
             "--groups",
             groups,
             *flags,
+            "--accept-changes",
             "--",
             "train.py",
             steps,

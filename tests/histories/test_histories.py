@@ -37,7 +37,7 @@ def test_the_search_finds_a_wrong_comparison_of_declarations(monkeypatch, differ
     ("name", "answer", "symptom"),
     [
         ("_is_restart", True, "trained"),
-        ("_is_own_number", True, "trained"),
+        ("_is_of_place", True, "trained"),
         ("difference", "a fact", "refused"),
     ],
 )

@@ -131,4 +131,4 @@ def main(order: dict) -> None:
 
 
 if __name__ == "__main__":
-    main(json.loads(sys.argv[1]))
+    main(json.loads(sys.argv.pop()))  # The arguments that remain describe the experiment.

@@ -125,6 +125,19 @@ def test_replicas_may_differ_in_their_own_numbers_and_in_nothing_else(describe, 
     assert (not difference(other, first)) == judge_checkpoint(other, for_checkpoint(first)).is_same == is_same
 
 
+@pytest.mark.parametrize(
+    ("words", "is_same"),
+    [("{0} --log-dir=logs/{0}", True), ("--bind={0} --master_addr={0}.eth", True), ("--data={0}", False)],
+)
+def test_replicas_may_differ_in_their_names_and_places(describe, words, is_same):
+    first, other = (describe(name, words.format(name)) for name in "ab")
+    assert (not difference(other, first)) == is_same
+
+
+def test_a_script_s_own_flag_for_accepting_a_change_is_no_change(describe):
+    assert not difference(describe("a", "--lr 1"), describe("b", "--lr 1 --accept-changes"))
+
+
 def test_a_file_that_the_script_names_counts_unless_it_is_an_output(describe):
     files = {
         "train.py": "load('recipe.py', 'losses.json')",
@@ -137,6 +150,23 @@ def test_a_file_that_the_script_names_counts_unless_it_is_an_output(describe):
         "the file recipe.py"
     )
     assert not difference(describe("c", files=files | {"losses.json": "1", "result.json": "1"}), first)
+
+
+WITH_HYDRA = """
+import hydra
+from ftkit.runtime.own_files import hash_own_files
+hydra.main("conf", "config", None)(lambda _: print(sorted(hash_own_files(b""))))()
+"""
+
+
+@pytest.mark.slow
+def test_the_files_that_hydra_has_composed_count_and_its_other_options_do_not(tmp_path):
+    (tmp_path / "conf/loss").mkdir(parents=True)
+    files = {"train.py": WITH_HYDRA, "conf/config.yaml": "defaults: [loss: a, _self_]"}
+    for name, text in (files | {"conf/loss/a.yaml": "w: 1", "conf/loss/b.yaml": "w: 2"}).items():
+        (tmp_path / name).write_text(text)
+    found = subprocess.check_output([sys.executable, "train.py"], cwd=tmp_path, text=True)
+    assert found == "['conf/config.yaml', 'conf/loss/a.yaml']\n"
 
 
 def test_the_arguments_of_a_notebook_s_kernel_do_not_count(monkeypatch):

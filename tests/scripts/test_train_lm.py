@@ -225,7 +225,7 @@ def test_the_planned_batch_trains_the_model_of_plain_torch_across_a_resume(
     words = (*SMALL, "--text-bytes", 32 * (64 + 52) + 1, "--decay-steps", 12, "--warmup", 2, "--float64")
     for limit in (("--steps", 6), ("--epochs", 3)):
         log = ("--log-samples", "--log-jsonl", "log")
-        saves = {"FTKIT_ALONE": "1", "FTKIT_CHECKPOINT_DIR": "saved"}
+        saves = {"FTKIT_ALONE": "1", "FTKIT_CHECKPOINT_DIR": "saved", "FTKIT_ACCEPT_CHANGES": "1"}
         done = alone(tmp_path, *words, *limit, "--planned-world-size", 3, *log, **saves)
         assert done.returncode == 0, done.stderr
     history = read(tmp_path / "log")

@@ -21,7 +21,13 @@ from ftkit.core.layout import first_difference
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse
 from ftkit.groups.ballots import BallotBox
-from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
+from ftkit.runtime.checkpoints.edits import (
+    Edits,
+    adopt_inner_rates,
+    comparable,
+    destination,
+    report_overrides,
+)
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.checkpoints.ranks import differing, hashes_of
@@ -219,6 +225,8 @@ class Contents:
         else:
             self.edits.load(state, live, is_rebuild=is_rebuild, retunes=retunes)
         if self.local is not None and inner is not None:
+            if retunes and isinstance(live, dict):
+                adopt_inner_rates(inner, live.get(INNER, {}))
             self.local.load_inner(inner)
 
     def describe(self, reason: Reason) -> dict[str, object]:

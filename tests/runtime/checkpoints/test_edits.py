@@ -288,6 +288,28 @@ def test_local_training_names_the_rate_that_a_checkpoint_overrides(tmp_path, cap
     assert ("T_max is 8, not 16" in caplog.text) == has_schedule
 
 
+@pytest.mark.parametrize("has_schedule", [False, True])
+def test_local_training_takes_an_accepted_inner_rate(tmp_path, caplog, has_schedule):
+    def train(folder, rate, steps):
+        model, rates = nn.Linear(1, 1), []
+        inner = torch.optim.SGD(model.parameters(), rate)
+        schedulers = [lr_scheduler.LambdaLR(inner, lambda step: 1 / (1 + step))] * has_schedule
+        settings = {"alone": True, "checkpoint_dir": tmp_path / folder, "accept_changes": True}
+        with (
+            ftkit.Manager(state={"optimizer": inner}, **settings) as manager,
+            ftkit.DiLoCo(manager, model, inner, sync_every=2, schedulers=schedulers),
+        ):
+            for _ in range(steps):
+                rates.append(inner.param_groups[0]["lr"])
+                model(torch.ones(1)).backward()
+                inner.step()
+        return rates
+
+    train("job", 0.5, 2)
+    assert train("job", 0.25, 2) + train("job", 0.25, 2) == pytest.approx(train("fresh", 0.25, 6)[2:])
+    assert "overrides" not in caplog.text
+
+
 def test_a_finished_local_training_trains_on_after_its_epochs_are_raised(tmp_path):
     def train(epochs):
         model, seen = nn.Linear(1, 1), []

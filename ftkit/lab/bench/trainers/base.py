@@ -52,7 +52,8 @@ def read_flags() -> Any:
     rank = int(os.environ.get("RANK", "0"))
     ranks = int(os.environ.get("WORLD_SIZE", "1"))
     number = int(os.environ.get("FTKIT_REPLICA_INDEX", "0")) * ranks + rank
-    flags = {**DEFAULTS, "rank": rank, "ranks": ranks, "number": number, **json.loads(sys.argv[1])}
+    given = json.loads(sys.argv.pop(1))  # ftkit would take each replica's own flags for another experiment.
+    flags = {**DEFAULTS, "rank": rank, "ranks": ranks, "number": number, **given}
     return SimpleNamespace(**flags | {"journal": Path(flags["journal"])})
 
 
