@@ -246,7 +246,7 @@ class SharedState:
         self._carry_out(self.script.catch_up(own_epoch, trainer.current_epoch))
         self.script.train_in(trainer.current_epoch)
         self._received = self._final_loops = None
-        state_of(self._strategy.manager).tuning.settle()
+        state_of(self._strategy.manager).settle_tuning()
 
     def will_load_again(self) -> bool:
         """Return whether a received state is kept, which will overwrite what is changed now."""

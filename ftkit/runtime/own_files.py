@@ -73,9 +73,10 @@ def _of_hydra() -> dict[str, Path]:
     if hydra is None or not hydra.initialized():
         return {}
     own = hydra.get()
-    choices = [f"{group.partition('@')[0]}/{option}" for group, option in own.runtime.choices.items()]
+    chosen = own["runtime"]
+    choices = [f"{group.partition('@')[0]}/{option}" for group, option in chosen.choices.items()]
     names = [f"{str(name).removesuffix('.yaml')}.yaml" for name in (own.job.config_name, *choices)]
-    sources = [one for one in own.runtime.config_sources if one.schema == "file"]
+    sources = [one for one in chosen.config_sources if one.schema == "file"]
     return {f"{Path(one.path).name}/{name}": Path(one.path, name) for one in sources for name in names}
 
 

@@ -185,7 +185,7 @@ class TrainCall:
             trainer, optimizer, self._limits, self._runtime.objects().values(), shares_loss=planned.may_lack
         )
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
-        state_of(manager).tuning.follow(lambda: [trainer.lr_scheduler])
+        state_of(manager).declare_schedulers(lambda: [trainer.lr_scheduler])
         state_of(manager).postpone_saves_while(self._is_between_epochs)
         if trainer.state.global_step:
             self._failure.clear()

@@ -509,6 +509,16 @@ class StateRegistry:
         exempt = self.uncompared().union(omitted)
         return digest(self.stored_parameters(), self._optimizers, exempt)
 
+    def declare_schedulers(
+        self, schedulers: Callable[[], Iterable[object]], will_load_again: Callable[[], bool] = bool
+    ) -> None:
+        """Declare the schedulers that a framework saves within its own part; see `Tuning.follow`."""
+        self.tuning.follow(schedulers, will_load_again)
+
+    def settle_tuning(self) -> None:
+        """Apply the changed hyperparameters that have waited for a framework to load its state again."""
+        self.tuning.settle()
+
     def record_tuning(self) -> None:
         """Remember how the script has set up its optimizers and schedulers; see `Tuning`."""
         loads = [load for load, _ in self._parts.values()]
