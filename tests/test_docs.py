@@ -278,7 +278,8 @@ def test_the_script_with_checkpoints_resumes_after_it_is_killed(tmp_path):
     step = "            optimizer.step()\n"
     assert step in script
     kill = step + "            if manager.current_step() == 300: manager.save_checkpoint(), os._exit(3)\n"
-    assert run_alone("import os\n" + script.replace(step, kill), tmp_path).returncode == 3
+    script = "import os\n" + script.replace(step, kill)
+    assert run_alone(script, tmp_path).returncode == 3
     ran = run_alone(script, tmp_path)
     assert ran.stdout == "finished at step 768\n", ran.stderr
     assert "resumed at step 300" in ran.stderr

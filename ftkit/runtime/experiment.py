@@ -154,11 +154,13 @@ def _is_output(path: str) -> bool:
 def _own_numbers(settings: Settings, facts: Mapping[str, object]) -> set[str]:
     """Return the numbers by which the user knows this replica.
 
-    The number of a scheduler's task counts only if the user has asked for peers. It may select a sweep's run.
+    A scheduler's number may select a sweep's run, so it counts only with a name or a request for peers.
     """
     environ = child_environment()
     texts = [str(value) for name, value in facts.items() if _OF_A_NUMBER.fullmatch(name)]
-    if _has_named_replica(settings) or DERIVED_NAME not in environ:
+    if environ.get(DERIVED_NAME) == STANDALONE and not _has_named_replica(settings):
+        return set()
+    if _has_named_replica(settings) or settings.job != "default" or DERIVED_NAME not in environ:
         texts += [environ.get(REPLICA_INDEX, ""), environ.get("REPLICA_GROUP_ID", "")]
     if _has_named_replica(settings):
         texts += [settings.replica_id]

@@ -118,7 +118,7 @@ def test_replicas_with_different_memory_formats_start_and_resume_as_plain_torch(
     for steps in (3, 6):
         plain = copy.deepcopy(initial)
         expected = loop(plain, plain, torch.optim.Adam(plain.parameters()), range(steps))
-        for weight in replicas(2, partial(train, steps=steps), checkpoint_dir=tmp_path):
+        for weight in replicas(2, partial(train, steps=steps), checkpoint_dir=tmp_path, accept_changes=True):
             torch.testing.assert_close(weight, expected)
 
 

@@ -69,6 +69,6 @@ def test_the_trained_share_counts_an_absent_replica_across_a_resume(replicas, tm
 
     options = {"checkpoint_dir": str(tmp_path), "expected_replicas": 2, "planned_epochs": True}
     replicas(2, partial(run, 20), **options)
-    replicas(1, partial(run, None), join_timeout=0.1, **options)
+    replicas(1, partial(run, None), join_timeout=0.1, accept_changes=True, **options)
     main(["report", str(tmp_path)])
     assert "the steps trained 70.0 % of their planned batches" in capsys.readouterr().out

@@ -109,7 +109,7 @@ def test_a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one(job: S
     assert (final.step, final.info["reason"]) == (20, "final")
     assert job.exported_weights() == expected["weights"]
     shutil.rmtree(job.own[1])
-    again, result = job.finish(1, *job.own)
+    again, result = job.finish(1, *job.own, accept_changes=False)
     assert (trained(again), result) == ([], expected)
     assert "single sample" not in again[0].stderr()
     assert job.store.checkpoints()[0].name == final.name

@@ -102,6 +102,7 @@ def test_a_resume_continues_the_counter_the_rate_and_the_data(
 
     straight, weight = replicas(1, lambda manager, _: fn(manager), job=f"{job}-straight")[0]
     saves = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 3, "job": job}
+    saves["accept_changes"] = True  # The resume is this process's second training.
     with pytest.raises(Crash):
         replicas(1, lambda manager, _: fn(manager, 9), **saves)
     resumed, resumed_weight = replicas(1, lambda manager, _: fn(manager), **saves)[0]
@@ -126,7 +127,10 @@ def test_a_resume_between_two_rounds_keeps_the_schedule(replicas: Replicas, tmp_
             local.sync()
         return scheduler.last_epoch
 
-    assert [replicas(1, fn, checkpoint_dir=str(tmp_path)) for _ in range(2)] == [[3], [6]]
+    assert [replicas(1, fn, checkpoint_dir=str(tmp_path), accept_changes=True) for _ in range(2)] == [
+        [3],
+        [6],
+    ]
 
 
 @extended
@@ -232,11 +236,11 @@ def test_a_replica_that_waits_for_a_quorum_leaves_when_it_is_told_to(
 
 
 @extended
-def test_a_resume_warns_of_an_edited_rate_but_not_of_one_that_the_loop_sets(
+def test_a_resume_takes_an_accepted_rate_and_keeps_how_far_the_loop_has_lowered_it(
     replicas: Replicas, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def warns(first_rate: float) -> bool:
-        def fn(manager: ftkit.Manager, _: int) -> None:
+    def last_rate(first_rate: float) -> float:
+        def fn(manager: ftkit.Manager, _: int) -> float:
             model = nn.Linear(1, 1)
             inner = torch.optim.SGD(model.parameters(), lr=first_rate)
             manager.register_state({"inner": inner})
@@ -245,9 +249,12 @@ def test_a_resume_warns_of_an_edited_rate_but_not_of_one_that_the_loop_sets(
                     model(torch.ones(1)).backward()
                     inner.step()
                     inner.param_groups[0]["lr"] *= 0.9
+            return inner.param_groups[0]["lr"]
 
-        caplog.clear()
-        replicas(1, fn, checkpoint_dir=str(tmp_path), run_id=str(time.monotonic()))
-        return "overrides the script's learning rate" in caplog.text
+        saves = {"checkpoint_dir": str(tmp_path), "run_id": str(time.monotonic()), "accept_changes": True}
+        return replicas(1, fn, **saves)[0]
 
-    assert [warns(rate) for rate in (0.1, 0.1, 0.2, 0.2)] == [False, False, True, True]
+    rates = 0.1, 0.1, 0.2, 0.2
+    expected = [rate * 0.9 ** (4 * number) for number, rate in enumerate(rates, 1)]
+    assert [*map(last_rate, rates)] == pytest.approx(expected)
+    assert "overrides" not in caplog.text

@@ -50,7 +50,7 @@ def test_copies_of_a_model_train_alone_under_torchrun_and_resume(tmp_path):
     for steps in ("3", "5"):
         torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}"]
         command = [sys.executable, *torchrun, "--no-python", sys.executable, "train.py", steps]
-        env = {**os.environ, "FTKIT_ALONE": "1"}
+        env = {**os.environ, "FTKIT_ALONE": "1", "FTKIT_ACCEPT_CHANGES": "1"}
         ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
         assert ran.returncode == 0, ran.stderr
         first, second = ran.stdout.splitlines()
