@@ -24,6 +24,7 @@ from ftkit.groups.ballots import BallotBox
 from ftkit.runtime.checkpoints.edits import (
     Edits,
     adopt_inner_rates,
+    adopt_rates,
     comparable,
     destination,
     report_overrides,
@@ -220,6 +221,8 @@ class Contents:
         """Load a checkpoint's state into the script's objects, whose own state is `live`; see `Edits`."""
         inner = state.pop(INNER, None) if isinstance(state, dict) else None
         if self.edits is None:
+            if retunes:
+                adopt_rates(state, live, {})
             report_overrides(state, live)
             self._registry.load(state, is_rebuild=is_rebuild)
         else:

@@ -204,28 +204,32 @@ def report_overrides(saved: Any, live: Any, *, has_same_rates: bool = False) -> 
 
 def adopt_inner_rates(saved: dict[str, Any], live: Mapping[str, Any]) -> None:
     """Give the stored state of a replica in local training the script's inner learning rates."""
-    own, earlier = live.get("first_rates", []), saved.get("first_rates", [])
-    if len(own) != len(earlier):
-        return
-    starts = dict(zip(own, earlier, strict=True))
+    own = live.get("first_rates", [])
+    earlier = saved.get("first_rates", [])
+    if len(own) == len(earlier):
+        adopt_rates(saved.get("state"), live.get("state"), dict(zip(own, earlier, strict=True)))
+        saved["first_rates"] = own
 
-    def adopt(saved: Any, live: Any) -> None:
-        if type(saved) is list and type(live) is list:
-            for pair in zip(saved, live, strict=False):
-                adopt(*pair)
-        elif isinstance(saved, dict) and isinstance(live, Mapping):
-            if "params" in live and isinstance(rate := live.get("lr"), float):
-                new = live.get("initial_lr", rate)
-                old = saved.get("initial_lr", float(starts.get(str(rate), rate)))
-                if new != old:
-                    saved["lr"] = new if old in (0, saved["lr"]) else saved["lr"] * new / old
-            for key in saved.keys() & live.keys():
-                if key in BASE_RATES + START_RATES:
-                    saved[key] = live[key]
-                adopt(saved[key], live[key])
 
-    adopt(saved.get("state"), live.get("state"))
-    saved["first_rates"] = own
+def adopt_rates(saved: Any, live: Any, starts: Mapping[str, str]) -> None:
+    """Scale the rates in `saved` to the initial ones in `live`. Local training has no `Tuning` to do that.
+
+    For the groups without a scheduler, `starts` maps the script's initial rate to that of the training.
+    """
+    if type(saved) is list and type(live) is list:
+        for theirs, own in zip(saved, live, strict=False):
+            adopt_rates(theirs, own, starts)
+    elif isinstance(saved, dict) and isinstance(live, Mapping):
+        if "lr" in saved and isinstance(rate := live.get("lr"), float):
+            new = live.get("initial_lr", rate)
+            old = saved.get("initial_lr", float(starts.get(str(rate), new)))
+            if new != old:
+                saved["lr"] = new if old in (0, saved["lr"]) else saved["lr"] * new / old
+        for key in saved.keys() & live.keys():
+            if key in BASE_RATES + START_RATES:
+                saved[key] = live[key]
+            else:
+                adopt_rates(saved[key], live[key], starts)
 
 
 def comparable(layout: tuple[str, ...], other: tuple[str, ...]) -> tuple[str, ...]:

@@ -206,7 +206,7 @@ def test_a_resumed_job_is_stricter_with_a_replica_that_it_has_excluded(
             return None
 
         settings = {"min_replicas": 1, "expected_replicas": 3, "checkpoint_dir": str(tmp_path)}
-        return replicas(3, train, check_gradients=True, run_id=f"to-{steps}", **settings)
+        return replicas(3, train, check_gradients=True, run_id=f"to-{steps}", accept_changes=True, **settings)
 
     assert run(3, math.nan) == [None, None, ReplicaSick]
     assert run(15, factor) == [None, None, error]

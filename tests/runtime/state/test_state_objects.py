@@ -43,7 +43,7 @@ def test_replicas_that_start_differently_receive_the_same_objects(replicas, wrap
             optimizer.step()
         return model.weight.tolist(), counter.value, inner.param_groups[0]["lr"], manager.current_step()
 
-    first, second = replicas(2, run)
+    first, second = replicas(2, run, accept_changes=True)
     assert first == second
     assert first[-1] == 3
 
