@@ -176,7 +176,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence."""
     command: str = ""
-    """A hash of the script's arguments and variables, which shows whether two replicas have the same."""
+    """The script's hyperparameters, as `state_tuning` gives them. Earlier releases hash the arguments."""
     last_holder_of: Version | None = None
     """The newest state, if only this replica holds it and its script has been too busy to request a quorum.
 
