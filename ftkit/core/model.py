@@ -394,10 +394,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     planned_batch: bool = False
     plan: int = 0
     """The number of planned ranks with `planned_batch`. ftkit 0.8.0 stores none."""
-    token: str = ""
-    """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""
-    """The hash of the token, which is stored instead of `token` with `FTKIT_TOKEN` or an embedded etcd."""
+    """The hash of the job's token. It is empty if an earlier release has stored the token itself."""
     fingerprint: str = ""
     """A hash of the parameter names, shapes and dtypes of the first member's model."""
     layout: tuple[str, ...] = ()

@@ -230,7 +230,7 @@ class EtcdChannel:
         Every thread that was waiting for that connection raises this error.
         """
 
-    def embedded_token(self) -> str:
+    def derived_token(self) -> str:
         """Return the token of the jobs that set none. An embedded etcd's remains while it restarts."""
         self._embedded_token = token_of(self._password) or self._embedded_token
         return self._embedded_token or host_token()

@@ -218,7 +218,7 @@ class Admission:
             elif kv is not None and theirs is not None:
                 differs = None if self.is_member else difference(self._config, theirs)
                 if differs is None:
-                    if theirs.token_sha256:  # Otherwise it holds an earlier release's token.
+                    if theirs.token_sha256:  # Otherwise an earlier release has written it.
                         self._config = theirs
                     return Admitted(kv.mod_revision, token)
                 if self._others():

@@ -107,7 +107,7 @@ class Keeper:
         self._incarnation = request.incarnation
         self._etcd = etcd
         self._reached_at = reached_at
-        self._keys = JobKeys(settings.job, settings.token or etcd.channel.embedded_token)
+        self._keys = JobKeys(settings.job, settings.token or etcd.channel.derived_token)
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(self._on_crash)
         self._crash: BaseException | None = None
@@ -372,8 +372,8 @@ class Keeper:
         """Handle the confirmation that this replica group may join the job.
 
         The ranks' messages are held back until the first confirmation, and then go to the state machine. If
-        etcd loses its data, another confirmation follows. It may carry a new job secret, which is sent to the
-        ranks.
+        etcd loses its data, another confirmation follows. If an embedded etcd has a new password by then,
+        the ranks get the new token.
         """
         before = self._admitted
         self._admitted = admitted

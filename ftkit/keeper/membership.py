@@ -249,7 +249,7 @@ class Membership(Closing):
         settings = opened.enter_context(reachable(self._settings))
         store = opened.enter_context(RendezvousStore(settings.bind, settings.advertise))
         etcd = opened.enter_context(Etcd(etcd_settings(settings)))
-        keys = JobKeys(settings.job, settings.token or etcd.channel.embedded_token)
+        keys = JobKeys(settings.job, settings.token or etcd.channel.derived_token)
         policy = replace(settings.policy(), takeover_after=_TAKEOVER_S, outage_grace=Policy().outage_grace)
         record = Record(
             replica_id=self.name,

@@ -405,7 +405,7 @@ class Engine:
     def _job_token(self) -> str:
         """Return the secret token that the job's replicas share for state transfers.
 
-        The token is empty until this replica has joined. It changes if the data in etcd is wiped.
+        The token is empty until this replica has joined. It changes if an embedded etcd is replaced.
         """
         welcome = self.mailbox.welcome
         return "" if welcome is None else welcome.job_token

@@ -41,7 +41,7 @@ def put(etcd: Etcd, job: str) -> Put:
 @pytest.fixture
 def training(put: Put) -> None:
     """Write the keys of a job in which t0 and t1 train in quorum 3."""
-    put("config", JobConfig(min_replicas=2, token="s3cret"))
+    put("config", JobConfig(min_replicas=2, token_sha256="s3cret"))
     for name in ("t0", "t1"):
         put(f"members/{name}", Record(replica_id=name, incarnation="i", host="h", pid=7))
     for number in (1, 2, 3):

@@ -72,7 +72,7 @@ def test_the_reason_matches_status_and_its_timer_advances() -> None:
 
 
 def test_a_snapshot_contains_no_secrets() -> None:
-    config = JobConfig(token="s3cret-token", token_sha256="s3cret-digest", fingerprint="s3cret-print")
+    config = JobConfig(token_sha256="s3cret-digest", fingerprint="s3cret-print")
     shown = Scene().list({"config": config, **running("t0", "t1")})
     text = msgspec.json.encode(shown).decode()
     for secret in ("s3cret", "hunter2", "h:1"):
