@@ -177,6 +177,7 @@ def _setup(
         min_replicas=max(1, args.groups - 1),
         max_restarts=3,
         takes_orders=args.local,
+        shares_gpu=is_on_gpu,
         settings={"checkpoint_dir": str(folder / _CHECKPOINTS), "checkpoint_interval": 2},
         script=(
             *(script, "--steps", 1_000_000, "--batch-size", _BATCH, *_model(args)),

@@ -36,10 +36,10 @@ from ftkit.config.torchft import follow_lighthouse, with_torchft
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd, with_etcd
-from ftkit.launcher.gpus import need_gpus
+from ftkit.launcher.gpus import SHARING, need_gpus
 from ftkit.launcher.output import Console
 from ftkit.launcher.restarts import EARLY_RESTARTS
-from ftkit.launcher.spec import LaunchSpec, command_line
+from ftkit.launcher.spec import LaunchSpec, command_line, shares_gpu
 from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
@@ -206,6 +206,8 @@ def run(args: argparse.Namespace) -> int:
         say(f"job {settings.job} on {url}; check its status with: {status_command(settings, url)}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
+        if shares_gpu(spec, environ):
+            say(SHARING)
         if note := describe_world_size(spec.num_ranks, settings, spec.num_groups):
             say(note)
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}

@@ -28,6 +28,7 @@ from ftkit.lab.faults.strikes import LOOK_S, Lasting
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line, Tail, write
 from ftkit.lab.processes import Victim, is_trainer
+from ftkit.launcher.gpus import as_another_host
 from ftkit.launcher.guardian import die_with_parent
 from transport.closing import Closing
 
@@ -111,11 +112,17 @@ class Launch(Command, Closing):
     """
 
     def __init__(
-        self, words: Iterable[object], *, log: Path, settings: Mapping[str, object], wrap: Sequence[str] = ()
+        self,
+        words: Iterable[object],
+        *,
+        log: Path,
+        settings: Mapping[str, object],
+        wrap: Sequence[str] = (),
+        variables: Mapping[str, str] = {},
     ) -> None:
         log.write_bytes(b"")
         argv = [*wrap, sys.executable, "-m", "ftkit.cli.main", "launch", *words]
-        super().__init__(argv, log, environment(settings), preexec_fn=die_with_parent())
+        super().__init__(argv, log, {**environment(settings), **variables}, preexec_fn=die_with_parent())
 
     def close(self) -> None:
         """Stop the launcher and its child processes.
@@ -171,6 +178,8 @@ class Setup:
     """Additional ftkit settings."""
     wrap: Sequence[str] = ()
     """A command prefix for each launcher, such as `env NAME=value`."""
+    shares_gpu: bool = False
+    """Whether groups of one rank each train on the same GPU."""
     etcd_servers: int = 1
     etcd_auth: bool = False
     look_s: float = LOOK_S
@@ -251,7 +260,10 @@ class LocalJob(Closing):
         log = self.logs / f"launch-{name}.{self._num_launched}.log"
         settings = {"lease_ttl": setup.lease_ttl, "timeout": setup.timeout, **setup.settings, **settings}
         settings["etcd_user"] = self.etcd.user or None
-        self.launches[name] = Launch(words, log=log, settings=settings, wrap=(*wrap, *setup.wrap))
+        variables = as_another_host(name) if setup.shares_gpu else {}
+        self.launches[name] = Launch(
+            words, log=log, settings=settings, wrap=(*wrap, *setup.wrap), variables=variables
+        )
 
     def look(self) -> list[Line]:
         """Read and return the log lines that the trainers have written since the last call.
