@@ -100,6 +100,7 @@ ENVIRONMENT = {
     "ftkit.lab.port.stand_in": "it hands a rank's variables to the fork server, and imports nothing of ftkit",
     "ftkit.lab.port.fork_server": "a forked process needs the variables that the launcher has set for it",
     "ftkit.lab.port.loops": "it notices that a script reads WORLD_SIZE",
+    "ftkit.lab.port.sharing": "NCCL and the script take a rank's host and GPU from there only",
     "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
 }
 """Modules that touch the environment, with the reason."""
@@ -110,6 +111,7 @@ ENVIRONMENT_WRITERS = {
     "ftkit.lab.bench.trainers.with_faults",
     "ftkit.lab.bench.trainers.base",
     "ftkit.lab.port.fork_server",
+    "ftkit.lab.port.sharing",
     "ftkit.launcher.standby_rank",
     "ftkit.ray",
 }

@@ -43,7 +43,6 @@ class WrapperInterface(StepInterface):
         self.break_off_backward = step.collectives.break_off
         self.remove_feature = step.quorums.features.remove
         self.measure = step.passes.norms.add
-        self.measure_all = step.passes.norms.add_all
         self.check_shared = step.passes.norms.add_shared
         self._allreduce_begins = False
         """Whether the script leaves it to `allreduce` to begin its steps."""
