@@ -26,9 +26,10 @@ class Protocol(NamedTuple):
     revision: int
 
 
-PROTOCOL = Protocol(SCHEMA, 1)
+PROTOCOL = Protocol(SCHEMA, 2)
 """Since revision 1, the final comparison asks how many weights each script has changed after its last step,
 and with a planned batch, Lightning and the Trainer exchange their logged values in each step.
+Since revision 2, a quorum with a planned batch agrees on whether a part has skipped its backward pass.
 """
 
 UNSTATED = Protocol(5, 0)

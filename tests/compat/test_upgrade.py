@@ -32,6 +32,7 @@ RELEASES = {
     "8be1f649": 5,
     "0c7ce78b": 6,
     "3f460cdc": 6,
+    "62e865c2": 6,
 }
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
@@ -263,7 +264,9 @@ def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch
     assert all(sorted(samples[epoch]) == list(range(48)) for epoch in range(max(samples)))
 
 
-@pytest.mark.parametrize("release", ["3f460cdc"], indirect=True)
+@pytest.mark.parametrize(
+    "release", [pytest.param("3f460cdc", marks=pytest.mark.extended), LAST], indirect=True
+)
 def test_a_planned_batch_keeps_its_weights_through_an_upgrade_of_one_replica_at_a_time(release, start):
     """The release trains alone, then beside this checkout, which goes on alone. The model has dropout."""
 
