@@ -77,6 +77,7 @@ CHANGELOG
 ```{toctree}
 :caption: Earlier releases
 :hidden:
+changelog/0.9.0
 changelog/0.8.0
 changelog/0.7.0
 changelog/0.6.0
