@@ -51,6 +51,8 @@ ALWAYS = {
     "test_a_replica_that_thaws_as_it_begins_a_step_carries_no_step_into_the_next_epoch",
     "test_a_joiner_that_renews_its_loader_draws_the_numbers_of_the_jobs_next_head",
     "test_a_failed_step_is_undone_in_the_teacher_the_buffers_and_a_guarded_average",
+    "test_the_script_clips_the_mean_over_all_planned_batches",
+    "test_a_launched_writer_saves_all_steps_or_fails_the_job",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",

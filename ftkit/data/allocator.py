@@ -266,7 +266,7 @@ class SampleAllocator:
         the method prepares this replica's progress report for the other replicas.
 
         The replica asks for the samples of whole inner steps. If its share of the data ended within a step
-        that accumulates gradients, the final round would precede that step's update.
+        that accumulates gradients, that step's update would need a further round.
         """
         self._captured = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import TracebackType
 from typing import Any
 
@@ -29,6 +29,7 @@ from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, RoundOutcome
+from ftkit.local.saves import LastSave
 from ftkit.local.script_state import LoopPoint, ScriptState, groups_of
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
@@ -37,14 +38,9 @@ from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.restore_check import StateProbe
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
-from ftkit.telemetry.audible import AboutResult, ResultLogger
+from ftkit.telemetry.audible import ResultLogger
 
 logger = ResultLogger(__name__)
-
-_AFTER_FINAL_ROUND = AboutResult(
-    "this replica has made an update after the final round, so the global parameters lack it. That happens "
-    "if the data ends within a step of several batches. Call sync() on all replicas after the loop"
-)
 
 InnerOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 OuterOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
@@ -54,7 +50,8 @@ class DiLoCo:
     """A context manager that wraps the training loop and runs local training with an outer optimizer.
 
     Write the loop as for a single process, with torch's own optimizer and GradScaler. With ftkit's
-    DataLoader, each sample is counted exactly once.
+    DataLoader, each sample is counted exactly once. At the end of the `with` block, a final round averages
+    the steps that the replicas have made since the last one.
 
     Args:
         manager: the manager of this replica; it needs no `state_dict`.
@@ -84,6 +81,8 @@ class DiLoCo:
     """
 
     _averages = False
+    _has_final_round = True
+    """Whether the end of the `with` block runs the final round."""
 
     def __init__(
         self,
@@ -198,6 +197,11 @@ class DiLoCo:
         """The number of synchronization rounds that a call of `sync()` is still waiting for."""
         self._needs_round = False
         """Whether this replica has used up its samples and needs a round to be assigned new ones."""
+        self._is_ending = False
+        """Whether the script has made its last step, and waits until those of all replicas are averaged."""
+        self._is_in_round = False
+        """Whether the training thread does its part of a round, which may call the script's hooks."""
+        self._last_save = LastSave(self._timed)
         self._resumed_at: int | None = None
         """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
         self._begun = False
@@ -242,16 +246,43 @@ class DiLoCo:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop local training.
+        """Run the final round if it is still due, and stop local training.
 
         This replica stays in the job until its manager is shut down, or until the other replicas start their
         next synchronization round.
         """
-        while self._hooks:
-            self._hooks.pop().remove()
-        if error is None and self._allocator.finished and self._done > min(self._sent):
-            logger.warning(_AFTER_FINAL_ROUND)
-        self._round_thread.close(finished=error is None)
+        finished = False
+        try:
+            if error is None and self._has_final_round:
+                self._end()
+            finished = error is None
+        finally:
+            while self._hooks:
+                self._hooks.pop().remove()
+            self._round_thread.close(finished=finished)
+        is_first = self.last_round.members[:1] == (self._manager.replica_id,)
+        if finished and is_first and self._manager.settings.group_rank == 0:
+            self._last_save.fail_if_outdated()
+
+    # -- the final round -------------------------------------------------------------------------------
+
+    @property
+    def _has_unsent(self) -> bool:
+        """Whether the global parameters lack a step of this replica."""
+        return self._done > min(self._sent)
+
+    def _end(self) -> None:
+        """Take part in rounds until all replicas have ended their loops, and all their steps are averaged."""
+        if self._hooks and self._rounds.error is None and not self._peers.is_closed():
+            self._is_ending = True
+            self._look_in()
+
+    def _holds_last_samples(self) -> bool:
+        """Return whether this replica has broken off its loop, and has samples that its peers wait for."""
+        allocated = self.last_round.allocated
+        has_run_out = allocated.fingerprint[0] > 0 and allocated.allocation.place.ended(allocated.total)
+        holds = bool(allocated.allocation.held.get(self._manager.replica_id))
+        return has_run_out and holds and not (self.last_round.asked_for or self._has_unsent)
 
     # -- around an inner step --------------------------------------------------------------------------
 
@@ -292,6 +323,7 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
+        self._last_save.forget()
         if self._script.reach(LoopPoint.AFTER_UPDATE):
             self._num_dry += 1
             self._allocator.put_back()
@@ -344,9 +376,10 @@ class DiLoCo:
     def _blocked(self) -> bool:
         """Whether training must wait for the next synchronization.
 
-        This is the case if the script has called `sync`, or the replica has run out of samples.
+        This is the case if the script has called `sync` or has ended its loop, or if the replica has run out
+        of samples.
         """
-        return self._syncing > 0 or self._needs_round
+        return self._syncing > 0 or self._is_ending or self._needs_round
 
     def _look_in(self) -> None:
         """Do the training thread's part of synchronizing, between two optimizer steps.
@@ -358,6 +391,13 @@ class DiLoCo:
             raise FtkitError(
                 "iterate over the DataLoader and call `sync` only inside the context of LocalSGD or DiLoCo"
             )
+        self._is_in_round = True
+        try:
+            self._follow_round()
+        finally:
+            self._is_in_round = False
+
+    def _follow_round(self) -> None:
         rounds = self._rounds
         rounds.look()
         while True:
@@ -377,6 +417,11 @@ class DiLoCo:
                 if self._round.since < self._merge_at and not blocked:
                     return
                 self._merge()
+                if self._is_ending and self._holds_last_samples():
+                    return
+            elif rounds.state is RoundStage.NEEDLESS:
+                rounds.taken()
+                return
             elif rounds.state is RoundStage.GATHERED:
                 self._offer()
             elif rounds.under_way:
@@ -389,7 +434,7 @@ class DiLoCo:
                 return
             elif rounds.in_quorum and self._schedule.delay is None and not blocked:
                 self._round.scheduled = self._round.since >= self._due
-                self._round.asked_for = False
+                self._round.asked_for = self._round.is_needless = False
                 self._round.stream = self._allocator.fingerprint()
                 rounds.gather()
             elif rounds.in_quorum:
@@ -413,8 +458,9 @@ class DiLoCo:
         part = self._round
         delay = self._schedule.delay
         if not self._rounds.under_way:
-            part.scheduled = self._round.since >= self._due and not self._syncing
-            part.asked_for = self._syncing > 0
+            part.asked_for = self._syncing > 0 or self._is_ending
+            part.scheduled = self._round.since >= self._due and not part.asked_for
+            part.is_needless = self._is_ending and not self._has_unsent
         self._taken = self._done
         part.weight = self._taken - self._sent[part.fragment]
         part.stream = self._allocator.fingerprint()
@@ -437,6 +483,8 @@ class DiLoCo:
             self._follow_schedule()
             self._save_schedules()
         self._round.merged = place.number
+        if place.has_updates:
+            self._last_save.note_round()
         if place.asked_for and self._syncing:
             self._syncing -= 1
         self._sent[fragment] = self._taken
@@ -473,7 +521,9 @@ class DiLoCo:
         self._round.merged = self.last_round.number
         self._needs_round = False
         self._restore_schedules()
-        self._peers.note_merge(self.last_round.number, healed=healed)
+        # A job that starts or resumes may end before its next round, and needs a writer until then.
+        has_started = self._rounds.is_first and not (self._hooks or self._rounds.ahead)
+        self._peers.note_merge(self.last_round.number, saves=has_started, healed=healed)
 
     def _restore_schedules(self) -> None:
         with warnings.catch_warnings():
@@ -541,6 +591,7 @@ class DiLoCo:
 
     def sync(self) -> None:
         """Synchronize the whole model now. All replicas must call this method, between two inner steps."""
+        self._last_save.forget()
         self._syncing = self._schedule.num_fragments
         try:
             self._look_in()
@@ -557,6 +608,9 @@ class DiLoCo:
         """Load the weights that all replicas share into the model for the duration of a `with` block.
 
         Use this for evaluation or export. The replica's own weights are restored afterwards.
+
+        These are the weights of the last round, and nothing is communicated. If the script's last save
+        lacks steps that the final round then averages, the writer exits with an error.
         """
         self._hold_global()
         reshard(self._modules)
@@ -564,8 +618,10 @@ class DiLoCo:
         own = [t.to("cpu", copy=True) for t in tensors]
         with self._round.still():
             self._global.copy_to_model()
+        # A hook such as `on_commit` follows the rounds, so what it saves is never outdated by mistake.
         try:
-            yield
+            with nullcontext() if self._is_in_round else self._last_save.watch():
+                yield
         finally:
             reshard(self._modules)
             with torch.no_grad():

@@ -41,6 +41,7 @@ class RoundStage(enum.Enum):
     COPYING = "the capture is being copied, and the next inner step waits for the copy"
     REDUCING = "the update is being reduced, voted on and applied, which is retried on failure"
     DONE = "the round is committed, but not merged into the model yet"
+    NEEDLESS = "all replicas have ended their loops, and none has an update left, so no round was run"
 
 
 class RoundRequest(NamedTuple):
@@ -104,6 +105,8 @@ class Handover(Generic[T]):
         A new replica asks for one to get samples. A leaving replica asks for them to pass on its last
         updates.
         """
+        self.is_first = False
+        """Whether this replica was the first member when the quorum formed."""
         self.place: T | None = None
         """The outcome of the last synchronization round or state transfer."""
         self.error: BaseException | None = None
@@ -142,7 +145,7 @@ class Handover(Generic[T]):
     @property
     def under_way(self) -> bool:
         """Whether a round has been requested and is not committed yet."""
-        return self.state not in (RoundStage.RESTING, RoundStage.DONE)
+        return self.state not in (RoundStage.RESTING, RoundStage.DONE, RoundStage.NEEDLESS)
 
     def end_step(self) -> bool:
         """Count one optimizer step, and return True if the training thread has something to handle.
@@ -224,7 +227,7 @@ class Handover(Generic[T]):
         The result came from a synchronization, or from another replica that sent its shared weights.
         """
         self.received = False
-        if self.state is RoundStage.DONE:
+        if self.state in (RoundStage.DONE, RoundStage.NEEDLESS):
             self.state = RoundStage.RESTING
 
     # -- events: sent by the round thread, run on the training thread ----------------------------------
@@ -236,7 +239,9 @@ class Handover(Generic[T]):
             self._request = None
         self.in_quorum, self.failed = False, self.under_way
 
-    def joined(self, place: T, *, ahead: int, wanted: int, received: bool, committed: bool) -> None:
+    def joined(
+        self, place: T, *, ahead: int, wanted: int, received: bool, committed: bool, is_first: bool
+    ) -> None:
         """Record that all replicas are in a quorum and up to date.
 
         `committed` means that the last synchronization round was committed while this replica joined the
@@ -246,6 +251,7 @@ class Handover(Generic[T]):
         self.place = place
         self.ahead = ahead
         self.wanted = wanted
+        self.is_first = is_first
         if received:  # an earlier capture is now obsolete
             self.received = True
             self.state = RoundStage.RESTING
@@ -264,6 +270,10 @@ class Handover(Generic[T]):
     def committed(self, place: T) -> None:
         """Record that the synchronization round has succeeded. `place` is its outcome."""
         self.state, self.place, self.wanted = RoundStage.DONE, place, max(0, self.wanted - 1)
+
+    def dropped(self) -> None:
+        """Record that no replica needs the requested round."""
+        self.state = RoundStage.NEEDLESS
 
     def asked(self, errand: Callable[[], None]) -> None:
         """Record a callback that the training thread must run."""

@@ -252,6 +252,7 @@ class RoundThread:
             wanted=wanted,
             received=received,
             committed=committed,
+            is_first=self._peers.members()[0] == self._peers.name,
         )
 
     def _share_inner_state(self) -> None:
@@ -271,6 +272,10 @@ class RoundThread:
             self._begin()
         try:
             self._round.meet(self._peers)
+            if self._round.is_needless_for_all:
+                self._stage = RoundStage.RESTING
+                self.handover.tell(self.handover.dropped)
+                return
             if self._stage is RoundStage.GATHERING:
                 self._wait_for_capture()
         except GroupError as error:

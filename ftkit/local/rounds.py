@@ -53,10 +53,12 @@ class RoundOutcome:
     scheduled: bool
     """Whether this synchronization was due according to `sync_every` on at least one replica."""
     asked_for: bool
-    """Whether all replicas had requested the round by calling `sync`."""
+    """Whether all replicas had requested the round by calling `sync`, or by ending their loops."""
     sound: bool
     """Whether this replica's parameters were finite."""
     allocated: Allocated
+    has_updates: bool = False
+    """Whether any replica had made a step that the round has averaged."""
 
 
 class FragmentRound:
@@ -110,7 +112,11 @@ class FragmentRound:
         self.scheduled = False
         """Whether this synchronization is due according to `sync_every` on at least one replica."""
         self.asked_for = False
-        """Whether all replicas have requested the round by calling `sync`."""
+        """Whether all replicas have requested the round by calling `sync`, or by ending their loops."""
+        self.is_needless = False
+        """Whether this replica has ended its loop, and asks only in case its peers have updates left."""
+        self.is_needless_for_all = False
+        """Whether that was true of all replicas when they last met."""
         self.stream: list[int] = [0, 0]
         """A fingerprint of this replica's data settings, taken when the synchronization began.
 
@@ -153,8 +159,9 @@ class FragmentRound:
         `version` is the resulting version of the global parameters.
         """
         flags = self.scheduled, self.asked_for, self.sound
+        allocated = self._allocator.allocated
         return RoundOutcome(
-            self.number, version, self._members, self.inner_steps, *flags, self._allocator.allocated
+            self.number, version, self._members, self.inner_steps, *flags, allocated, self._total > 0
         )
 
     def ahead(self) -> int:
@@ -202,14 +209,15 @@ class FragmentRound:
         mine = self._digest
         numbers = [
             self.scheduled,
-            not self.asked_for,
+            -1 if self.is_needless else not self.asked_for,
             mine if peers.members()[0] == peers.name else -1,
             *self.stream,
         ]
-        scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True)
+        scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True, is_idle=self.is_needless)
         peers.leave_if_sick(self._num_dropped, shares_data=self._deals)
         self.scheduled = bool(scheduled)
-        self.asked_for = not not_all
+        self.asked_for = not_all <= 0
+        self.is_needless_for_all = not_all < 0
         self._deals = self._allocator.agree(stream)
         if not peers.in_group([theirs != mine])[0]:
             self._differed = False

@@ -582,7 +582,8 @@ class Engine:
         reached_end = self._forbids_new_start(ended=ended)
         writer = self.succession.writer_at_end()
         if writer is not None:
-            finished = finished and not self.driver.is_local  # Local replicas may train for different times.
+            # Local replicas may train for different times, so only the first of the last round knows the end.
+            finished = finished and (self.writer.saves or not self.driver.is_local)
             self.writer.resign()
         where = " while rehearsing its first step" if self.step.rank.role is Role.REHEARSING else ""
         self.rehearsal.end()

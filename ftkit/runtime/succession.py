@@ -45,8 +45,8 @@ class Succession:
         """The state that this rank held when the script was last told that it does not succeed the writer."""
         self._chosen_at: Version | None = None
         """The state that this rank held when the script was last told that it does."""
-        self._left_to: tuple[Version, QuorumMember] | None = None
-        """The state and the writer when the script was first told not to save after its loop."""
+        self._left_to: tuple[Version | int, QuorumMember] | None = None
+        """The place and the writer when the script was first told not to save after its loop."""
 
     def includes_rank(self) -> bool:
         """Tell the script whether this rank succeeds the writer."""
@@ -87,22 +87,26 @@ class Succession:
 
     def note_answer(self, *, succeeds: bool) -> None:
         """Record what the script was told. After its loop, a refusal may make it pass its final save."""
-        held = self._step.rank.held
-        is_first = self._left_to is None or self._left_to[0] != held
+        is_first = self._left_to is None or self._left_to[0] != self._place
         if succeeds:
-            self._chosen_at = held
+            self._chosen_at = self._step.rank.held
         elif is_first and not self._script.is_running and (writer := self._other_writer()):
-            self._left_to = held, writer
+            self._left_to = self._place, writer
 
     def writer_at_end(self) -> QuorumMember | None:
         """Return the other replica to which the script has left the saving of this state, or None.
 
         A replica that has become the writer cannot make up for a save that its script has already passed.
         """
-        if self._left_to is not None and self._left_to[0] == self._step.rank.held:
+        if self._left_to is not None and self._left_to[0] == self._place:
             return self._left_to[1]
         has_saved = self._writer.saves or self._chosen_at == self._step.rank.held
         return None if has_saved else self._other_writer()
+
+    @property
+    def _place(self) -> Version | int:
+        """How far the script has trained. In local training, the final round may come after its save."""
+        return self._step.quorums.progress.num_inner_steps if self._driver.is_local else self._step.rank.held
 
     def _other_writer(self) -> QuorumMember | None:
         quorum = self._step.quorums.quorum

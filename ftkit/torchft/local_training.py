@@ -46,6 +46,7 @@ def _as_one_state(manager: Manager) -> Manager:
 class _JoinsInFirstStep(diloco.DiLoCo):
     """Local training that joins the job when the script first calls the inner optimizer's `step()`."""
 
+    _has_final_round = False  # As in torchft, each replica ends with its own weights, which hold its steps.
     _is_pending = False
     """Whether the script is in the `with` block, but has not joined yet."""
 

@@ -94,6 +94,7 @@ def test_local_sgd_takes_the_mean_weighted_by_work(replicas: Replicas) -> None:
             step(inner, lambda p: torch.full_like(p, -4.0))
             with local.global_parameters():
                 outside = (model.weight.detach() - before).tolist()[0]
+                model(torch.ones(2))
             return outside + (model.weight.detach() - before).tolist()[0]
 
     for found in replicas(2, fn):
@@ -155,6 +156,7 @@ def test_several_optimizers_may_share_the_model(replicas: Replicas) -> None:
             inner[0].add_param_group({"params": [nn.Parameter(torch.ones(1))]})
             with pytest.raises(ConfigError, match="would not be averaged"):
                 local.sync()
+            inner[0].param_groups.pop()
             return learnt
 
     assert replicas(2, fn) == [pytest.approx([3.0, 3.0], abs=1e-5)] * 2
@@ -568,7 +570,7 @@ def test_a_round_whose_vote_was_lost_on_one_member_is_applied_there(replicas: Re
 
 
 def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas) -> None:
-    """No further inner step will take the snapshot. Requesting a round afterwards raises an error."""
+    """The end takes the snapshot in place of an inner step. A request for a later round raises an error."""
 
     def fn(manager: ftkit.Manager, i: int) -> None:
         model = nn.Linear(1, 1)
@@ -580,16 +582,16 @@ def test_the_context_ends_while_a_round_waits_for_a_snapshot(replicas: Replicas)
                 rounds.wait()
         with pytest.raises(FtkitError, match="inside the context"):
             diloco.sync()
-        assert diloco._round.number == 0, "nothing was averaged"
+        assert diloco._round.number == 1
 
     replicas(1, fn)
 
 
 @pytest.mark.parametrize("delay", [0, None])
-def test_a_replica_that_leaves_the_context_early_does_not_block_the_others(
+def test_a_replica_that_ends_its_loop_early_does_not_block_the_others(
     replicas: Replicas, delay: int | None
 ) -> None:
-    """Its script may run for hours in the manager's context, while the others write the checkpoints."""
+    """Its script may run for hours in the manager's context. It stays the writer, and has their steps."""
     all_train, others_are_done = threading.Barrier(2), threading.Event()
 
     def fn(manager: ftkit.Manager, i: int) -> bool:
@@ -603,9 +605,9 @@ def test_a_replica_that_leaves_the_context_early_does_not_block_the_others(
         if i == 0:
             assert others_are_done.wait(DEADLINE_S / 3), "they wait for this one"
         others_are_done.set()
-        return manager.is_checkpoint_writer()
+        return manager.is_checkpoint_writer() and manager.current_step() >= 5
 
-    assert replicas(2, fn, min_replicas=1) == [False, True]
+    assert replicas(2, fn, min_replicas=1) == [True, False]
 
 
 def test_a_retried_quantized_round_sends_the_same_values(replicas: Replicas) -> None:
@@ -720,7 +722,7 @@ def test_global_parameters_are_there_before_the_first_step(replicas: Replicas) -
         with local:
             step(inner, torch.ones_like)
         with local.global_parameters():
-            assert model.weight.item() == 3.0
+            assert model.weight.item() == 2.0
         with pytest.raises(FtkitError, match="loop over epochs inside"), local:
             pass
 
@@ -807,9 +809,9 @@ def accumulate_by_hand(
             step(inner, torch.ones_like)
         if syncs:
             local.sync()
-        own = model.weight.item()
-        with local.global_parameters():
-            return sizes, model.weight.item() == pytest.approx(own, abs=1e-3)
+    own = model.weight.item()
+    with local.global_parameters():
+        return sizes, model.weight.item() == pytest.approx(own, abs=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -817,27 +819,21 @@ def accumulate_by_hand(
     [(45, 2, {}), (47, 3, {"fragment_sync_delay": 2}), (61, 4, {"fragment_sync_delay": None})],
 )
 def test_the_data_of_each_replica_ends_with_a_whole_step(
-    replicas: Replicas, caplog: pytest.LogCaptureFixture, steps: int, per_step: int, options: dict
+    replicas: Replicas, steps: int, per_step: int, options: dict
 ) -> None:
-    """The update of a step that is cut short would follow the final round."""
+    """The update of a step that is cut short would need a further round."""
     size = 2 * per_step * steps
-    (first, has_first), (second, has_second) = replicas(
+    (first, _), (second, _) = replicas(
         2, lambda manager, _: accumulate_by_hand(manager, size, per_step, sync_every=5, **options)
     )
     assert first + second == [per_step] * steps
-    assert has_first
-    assert has_second
-    assert "after the final round" not in caplog.text
 
 
 @pytest.mark.parametrize("syncs", [False, True])
-def test_an_update_after_the_final_round_is_reported_unless_a_sync_follows(
-    replicas: Replicas, caplog: pytest.LogCaptureFixture, syncs: bool
-) -> None:
+def test_an_update_after_the_end_of_the_data_is_averaged(replicas: Replicas, syncs: bool) -> None:
     """The data has 91 batches, so one step has only one."""
     found = replicas(2, lambda manager, _: accumulate_by_hand(manager, 182, 2, syncs=syncs, sync_every=5))
-    assert all(has_last for _, has_last in found) == syncs
-    assert caplog.text.count("after the final round") == (not syncs)
+    assert all(has_last for _, has_last in found)
 
 
 def test_a_replica_that_joins_before_a_merge_gets_the_step_count_of_the_job(replicas: Replicas) -> None:

@@ -115,6 +115,20 @@ def test_a_peer_that_has_left_the_saving_to_a_killed_writer_does_not_call_the_jo
     assert "FailedAfterTraining" in restart(job).stderr()
 
 
+def test_a_peer_that_has_passed_its_save_does_not_finish_the_job_with_its_own_final_round(job):
+    """That round makes the peer the writer, but too late."""
+    script = SCRIPT.replace("torch.ones(4, 4, 4)", "torch.ones(6, 4, 4)")
+    asks = 'manager.is_checkpoint_group(); reach("after the loop")'
+    script = script.replace('reach("after the loop")', asks)
+    job.train_with(script.replace("saves = manager.is_checkpoint_group()", "saves = False"))
+    job.env["COUNTS_STEPS"] = "1"
+    writer, peer = groups = start(job, "both wait", "after the loop")
+    job.wait(lambda: all(one.events("reached") for one in groups), "the question", groups)
+    writer.signal(signal.SIGKILL)
+    job.wait_end([peer])
+    assert "FailedAfterTraining" in restart(job).stderr()
+
+
 def test_a_writer_that_is_killed_after_its_peers_exit_reports_the_missing_result(job):
     writer, peer = start(job, "the writer waits", "after the context")
     assert not job.wait_end([peer])[0]["saves"]

@@ -73,7 +73,7 @@ def test_a_snapshot_is_withdrawn_when_a_quorum_has_to_form_first() -> None:
     """The next inner step changes the parameters, so the earlier request is obsolete."""
     woken: list[bool] = []
     rounds: Handover[int] = Handover(None, lambda: woken.append(True))
-    rounds.tell(rounds.joined, 0, ahead=0, wanted=0, received=False, committed=False)
+    rounds.tell(rounds.joined, 0, ahead=0, wanted=0, received=False, committed=False, is_first=True)
     rounds.end_step()
     rounds.look()
     rounds.offer()

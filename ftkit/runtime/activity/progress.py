@@ -78,6 +78,11 @@ class ProgressReporter:
         self._now.section_s = limit_s
         self._go_on()
 
+    @property
+    def num_inner_steps(self) -> int:
+        """How many local optimizer steps of LocalSGD or DiLoCo this process has made."""
+        return self._now.inner_steps
+
     def inner_step(self) -> None:
         """Count one local optimizer step of LocalSGD or DiLoCo.
 

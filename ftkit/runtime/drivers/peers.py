@@ -102,6 +102,7 @@ class Peers(Feature):
         self._warns_after_s = min(settings.timeout, _ALONE_S)
         self.has_ended = False
         """Whether the background thread has stopped."""
+        self._driver = driver
         # These methods are delegated unchanged.
         self.members = quorums.members
         self.note_inner_step = quorums.progress.inner_step
@@ -118,6 +119,10 @@ class Peers(Feature):
         step.rank.stop_comparing()
 
     # -- between rounds ------------------------------------------------------------------------------
+
+    def is_closed(self) -> bool:
+        """Return whether the manager has shut down."""
+        return self._driver.closed
 
     def join(self, patience_s: float) -> None:
         """Connect to the other replicas, and download their state if this replica is behind.
@@ -347,17 +352,19 @@ class Peers(Feature):
         """
         return self._attempted if self._rank.phase is Phase.APPLYING else self._rank.version
 
-    def agree(self, values: Sequence[int], *, wait_long: bool = False) -> list[int]:
+    def agree(self, values: Sequence[int], *, wait_long: bool = False, is_idle: bool = False) -> list[int]:
         """All-reduce `values` over all replicas with MAX, and return the result.
 
         Each rank communicates with the same rank of the other replica groups. If one rank fails, its whole
-        group fails. `wait_long` selects a longer timeout, for replicas that may arrive late.
+        group fails. `wait_long` selects a longer timeout, for replicas that may arrive late. With `is_idle`,
+        this replica has no work left, so the peers that keep it waiting do not count as hanging.
 
         Raises:
             GroupError: the quorum has ended.
         """
         failure: GroupError | None = None
         greatest: list[int] = []
+        self._connections.votes.reduced = ALL if is_idle else 0
         try:
             timeout = self._quorum_timeout_s if wait_long else None
             with self.awaiting():
