@@ -53,6 +53,7 @@ ALWAYS = {
     "test_a_failed_step_is_undone_in_the_teacher_the_buffers_and_a_guarded_average",
     "test_the_script_clips_the_mean_over_all_planned_batches",
     "test_a_launched_writer_saves_all_steps_or_fails_the_job",
+    "test_the_restarted_writer_saves_the_final_state[in the save--flags2]",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",
