@@ -1,8 +1,9 @@
 """Record what ftkit itself stores for a job: checkpoints, snapshots, events, journals and etcd keys.
 
 The programs of `programs.py` need no change to use a `checkpoint_dir`, and this file adds two more. Two
-replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader, and
-`planned.py` the planned batch. To record a new release, run this with that release installed:
+replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader,
+`planned.py` the planned batch, and `declared.py` a declaration and a stored plan. To record a new release,
+run this with that release installed:
 
     python -m tests.compat.directories build/COMMIT [KIND ...]
 
@@ -27,7 +28,7 @@ import ftkit
 from ftkit.checkpoint.parts import HostParts
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from tests.compat import loaders, planned, programs
+from tests.compat import declared, loaders, planned, programs
 from tests.compat.programs import BATCH, EPOCHS, SIZE, Net, adam
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -68,6 +69,7 @@ KINDS = {
     **programs.KINDS,
     **loaders.KINDS,
     **planned.KINDS,
+    **declared.KINDS,
     "frozen": frozen,
     "frozen_sharded": frozen_sharded,
 }
@@ -82,6 +84,8 @@ def settings(stored):
         found |= {"EXPECTED_REPLICAS": "2", "JOIN_TIMEOUT": "0.1"}
     if stored.name in planned.KINDS:
         found |= {"PLANNED_BATCH": "1", "EXPECTED_REPLICAS": "2", "JOIN_TIMEOUT": "0.1"}
+    if stored.name == "stored_plan":  # Only the checkpoint says that the job has planned two ranks.
+        found["PLANNED_BATCH"] = "1"
     return {f"FTKIT_{name}": value for name, value in found.items()}
 
 
