@@ -96,7 +96,9 @@ class Process:
             if max(first + size, spec.world) <= len(gpus()):
                 env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus()[first:][:size])
             else:
-                env |= as_node_with_one_gpu(env.get("RANK", 0), size, gpus())
+                env["CUDA_VISIBLE_DEVICES"] = gpus()[0]
+                if "RANK" in env:  # Accelerate takes a process with a LOCAL_RANK for one of torchrun's.
+                    env |= as_node_with_one_gpu(env["RANK"], size, gpus())
                 env |= as_another_host(str(order["name"]))
         words = [str(Path(__file__).with_name("host.py"))]
         words.append(json.dumps(order | {"folder": str(folder), "spec": asdict(spec)}))

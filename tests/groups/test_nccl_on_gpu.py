@@ -284,6 +284,8 @@ def chooses_its_gpu_late(place: Place, _: object, store: str) -> Any:
 
 def test_a_script_may_set_its_device_after_it_has_created_the_group(tmp_path: Path) -> None:
     """torchft's group allows that. All ranks would otherwise stay on GPU 0."""
+    if torch.cuda.device_count() < 2:
+        pytest.skip("it is about two devices")
     with closing(World(tmp_path, "", groups=2, ranks=1)) as world, closing(RendezvousStore()) as store:
         assert world.run(chooses_its_gpu_late, store.address) == [(0, 2), (1, 2)]
 
