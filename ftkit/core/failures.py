@@ -5,7 +5,7 @@ A restart helps only after a fault. The records are in etcd, so the answers hold
 
 from __future__ import annotations
 
-from ftkit.core.ending import debtor
+from ftkit.core.ending import debtor, is_of_peer
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Departed, Finished
 from ftkit.core.quorum import View, exit_reason
@@ -63,8 +63,12 @@ def exit_of_writer(seen: View) -> Departed | None:
 def unconfirmed_end(seen: Seen) -> Finished | None:
     """Return the end of training that a member of the last quorum has reached, if the writer has failed."""
     writer = exit_of_writer(seen)
-    if seen.quorum is None or (writer is not None and writer.cause.kind is Kind.LEFT):
+    if seen.quorum is None:
         return None
+    if writer is not None and writer.cause.kind is Kind.LEFT:
+        # It may have become the first member only after its script had left the save to another.
+        end = writer.reached_end
+        return end if end is not None and is_of_peer(end) and debtor(end, seen.departed) else None
     for gone in seen.departed.values():
         if gone.reached_end is not None and seen.quorum.names(gone.replica_id, gone.incarnation):
             return gone.reached_end

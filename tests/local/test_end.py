@@ -115,9 +115,10 @@ def test_a_peer_that_has_left_the_saving_to_a_killed_writer_does_not_call_the_jo
     assert "FailedAfterTraining" in restart(job).stderr()
 
 
-def test_a_peer_that_has_passed_its_save_does_not_finish_the_job_with_its_own_final_round(job):
-    """That round makes the peer the writer, but too late."""
-    script = SCRIPT.replace("torch.ones(4, 4, 4)", "torch.ones(6, 4, 4)")
+@pytest.mark.parametrize("steps", [4, 6])
+def test_a_peer_that_has_passed_its_save_does_not_finish_the_job_with_its_own_final_round(job, steps):
+    """That round makes the peer the first member, but too late. After 4 steps, it has nothing to average."""
+    script = SCRIPT.replace("torch.ones(4, 4, 4)", f"torch.ones({steps}, 4, 4)")
     asks = 'manager.is_checkpoint_group(); reach("after the loop")'
     script = script.replace('reach("after the loop")', asks)
     job.train_with(script.replace("saves = manager.is_checkpoint_group()", "saves = False"))
