@@ -21,9 +21,9 @@ from ftkit.runtime.features.batch_check import UncopiedHook
 logger = logging.getLogger(__name__)
 
 _LACKS_STEPS = (
-    "the model that the script has saved in its last global_parameters() block lacks the last steps of the "
-    "job, because the final round came later. Call sync() on all replicas before that save, or save after "
-    "the `with` block of LocalSGD or DiLoCo"
+    "the weights that the script has read or saved in its last global_parameters() block lack the last steps "
+    "of the job, because the final round came later. Call sync() on all replicas before that block, or save "
+    "after the `with` block of LocalSGD or DiLoCo"
 )
 
 

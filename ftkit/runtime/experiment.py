@@ -77,6 +77,7 @@ _OF_A_LABEL = re.compile(r"(?i)without a flag|name|replica|role|(?<![a-z])(id|lo
 _OF_AN_OUTPUT = re.compile(
     r"(?i)(?<![a-z])(out(put)?|log|result|metric|stat|report|summary|history)s?(?![a-z])"
 )
+_OF_A_SAVE = re.compile(r"the argument --(save|dump|write)[-_]")
 
 
 def own_experiment(
@@ -148,7 +149,8 @@ def _is_output(path: str) -> bool:
     flags = [
         name for name, values in _named_arguments(sys.argv[1:]).items() if Path(path) in map(Path, values)
     ]
-    return path.endswith(".json") and any(map(_OF_AN_OUTPUT.search, [*flags, Path(path).name]))
+    is_result = path.endswith(".json") and any(map(_OF_AN_OUTPUT.search, [*flags, Path(path).name]))
+    return is_result or any(map(_OF_A_SAVE.match, flags))
 
 
 def _own_numbers(settings: Settings, facts: Mapping[str, object]) -> set[str]:

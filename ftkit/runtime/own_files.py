@@ -26,6 +26,8 @@ _MOST_FILES = 2000
 """The limit that keeps a replica's entry below the size that etcd accepts."""
 _NAMED = re.compile(rb"""['"]([\w./-]{1,200}\.(?:py|ya?ml|toml|gin))['"]""")
 """A path in the script's text. JSON is left out, because scripts often write their results in it."""
+_WRITES = re.compile(rb"""['"][wax][bt]?['"]|\b(write_\w+|(safe_)?dump|save|to_yaml)\(""")
+"""A line of the script that writes a file. That output may hold a time, and so differ in each start."""
 _NOT_OWN = ("ftkit", "transport", "__main__", "__mp_main__")
 
 
@@ -35,10 +37,11 @@ def hash_own_files(script: bytes) -> dict[str, str]:
     folders = [start_folders()[0].absolute(), home]
     modules = _own_modules(folders)
     composed = _of_hydra()
+    outputs = _NAMED.findall(b"\n".join(filter(_WRITES.search, script.splitlines())))
     found: dict[str, str] = {}
 
     def read() -> None:
-        for name in sorted(map(os.fsdecode, set(_NAMED.findall(script)))):
+        for name in sorted(map(os.fsdecode, set(_NAMED.findall(script)) - set(outputs))):
             if paths := [folder / name for folder in folders if (folder / name).is_file()]:
                 found[str(Path(name))] = _hash(paths[0])
         found.update({name: _hash(path) for name, path in composed.items() if path.is_file()})

@@ -152,6 +152,22 @@ def test_a_file_that_the_script_names_counts_unless_it_is_an_output(describe):
     assert not difference(describe("c", files=files | {"losses.json": "1", "result.json": "1"}), first)
 
 
+@pytest.mark.parametrize(
+    ("script", "words", "is_output"),
+    [
+        ("open('used.yaml', 'w')", "", True),
+        ("Path('used.yaml').write_text(text)", "", True),
+        ("OmegaConf.save(config, 'used.yaml')", "", True),
+        ("", "--save-config used.yaml", True),
+        ("open('used.yaml', 'r')\nsave(model)", "", False),
+        ("", "--saved-config used.yaml", False),
+    ],
+)
+def test_a_configuration_that_the_script_writes_does_not_count(describe, script, words, is_output):
+    first, other = (describe("a", words, {"train.py": script, "used.yaml": time}) for time in "12")
+    assert (not difference(other, first)) == is_output
+
+
 WITH_HYDRA = """
 import hydra
 from ftkit.runtime.own_files import hash_own_files
