@@ -7,10 +7,12 @@ import subprocess
 import sys
 import textwrap
 from contextlib import ExitStack
+from itertools import cycle
 from pathlib import Path
 
 import pytest
 
+from ftkit.launcher.gpus import as_another_host, visible_gpus
 from tests.conftest import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -105,10 +107,10 @@ def test_all_members_of_the_gossip_example_reach_the_end(start):
 @pytest.mark.timeout(300)
 def test_the_gossip_example_trains_over_nccl_through_a_kill(start):
     """Single sends and receives would deadlock there, and an aborted exchange must not reach the weights."""
-    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
+    gpus = visible_gpus(os.environ)
     members = [
-        start("gossip.py", name, str(10**9), CUDA_VISIBLE_DEVICES=gpu)
-        for name, gpu in zip("ab", gpus, strict=False)
+        start("gossip.py", name, str(10**9), CUDA_VISIBLE_DEVICES=gpu, **as_another_host(name))
+        for name, gpu in zip("ab", cycle(gpus))
     ]
     (victim, _), (_, output) = members
     wait_until(lambda: any(re.search("to 2 members.*step ", said(), re.S) for _, said in members), 200)

@@ -72,7 +72,7 @@ def test_each_layout_resumes_from_checkpoints_and_trains_the_model_of_one_proces
     with closing(World(tmp_path, etcd_url, groups=2, ranks=LAYOUTS[layout], device="cuda")) as world:
         settings = {"job": f"resumed-{uuid.uuid4().hex}", "checkpoint_dir": str(tmp_path / "saved")}
         world.run(train, layout, 5, **settings)
-        results = world.run(train, layout, 8, **settings)
+        results = world.run(train, layout, 8, accept_changes=True, **settings)  # It is a second training.
     optimizer = make_optimizer(model := make_model())
     for step in range(8):
         optimizer.zero_grad()
