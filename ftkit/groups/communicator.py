@@ -249,3 +249,27 @@ class NcclWork(Work):
     def result(self) -> list[torch.Tensor]:
         """Return the output tensors."""
         return self._inner.result()
+
+
+class NcclBatch(Work):
+    """torch's Work for a batch of sends and receives. In torch 2.11, its `result` crashes the process."""
+
+    def __init__(self, inner: Work) -> None:
+        super().__init__()
+        self._inner = inner
+
+    def is_completed(self) -> bool:
+        """Return whether the batch has ended on the device."""
+        return self._inner.is_completed()
+
+    def wait(self, timeout: object = None) -> bool:
+        """Make the current stream wait for the batch, and raise RuntimeError if it has failed."""
+        return self._inner.wait()
+
+    def synchronize(self) -> None:
+        """Make the current stream wait for the batch."""
+        self._inner.synchronize()
+
+    def result(self) -> list[torch.Tensor]:
+        """Return no tensors, because the caller has those that it has passed."""
+        return []

@@ -30,7 +30,7 @@ from torch.distributed import Work
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups import torch_nccl
 from ftkit.groups.base import ProcessGroup
-from ftkit.groups.communicator import Communicator
+from ftkit.groups.communicator import Communicator, NcclBatch
 from ftkit.groups.exclusion import Exclusion
 from ftkit.groups.headroom import Headroom
 from ftkit.groups.rendezvous import Attempt
@@ -300,7 +300,7 @@ class ProcessGroupNCCL(ProcessGroup):
             torch.cuda.synchronize(self.device)
 
     def _batch(self, start: Callable[[Any], list[Work]], backend: Any) -> Work:
-        return as_batch(backend, partial(start, backend))
+        return NcclBatch(as_batch(backend, partial(start, backend)))
 
     def _share_store(self, attempt: Attempt) -> TCPStore:
         """Return a TCPStore that connects the ranks of the new group.
