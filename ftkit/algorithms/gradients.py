@@ -394,8 +394,7 @@ def keep_in_place(
         for grad in grads if dtype is not None else ():
             if grad.dtype != _sum_dtype(grad, dtype):
                 grad.copy_(grad.to(dtype))
-        passes_of(manager).norms.add_all(grads if is_plain else [*plain_tensors(grads)])
-    passes_of(manager).note_bucket()
+        passes_of(manager).note_own_gradients(grads if is_plain else [*plain_tensors(grads)])
 
 
 def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torch.Tensor]) -> None:

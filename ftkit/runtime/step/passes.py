@@ -359,6 +359,11 @@ class Passes:
         self.planned.note_sum()
         self.num_allreduces += 1
 
+    def note_own_gradients(self, gradients: list[torch.Tensor]) -> None:
+        """Record and measure the gradients of the model's only copy, which need no bucket."""
+        self.norms.add_all(gradients)
+        self.note_bucket()
+
     def note_bucket(self) -> None:
         """Record that a bucket of gradients is sent."""
         self.num_buckets += 1
