@@ -37,10 +37,13 @@ CLAIMS = {
             "a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one",
             "a_resume_changes_neither_the_dropout_masks_nor_the_numbers_of_the_setup",
         ],
-        "The numbers of replicas and ranks may change, and you may [edit the script]": [
+        "The numbers of replicas and ranks may change. If you [edit the script]": [
             "a_job_resumes_with_another_number_of_replicas_and_uses_each_sample_once",
             "sharded_local_training_resumes_with_another_number_of_ranks",
             "an_edit_applies_as_it_does_when_plain_torch_loads_the_numbers",
+        ],
+        "the command is refused until you [accept the change]": [
+            "a_new_rate_is_refused_before_any_harm_and_applies_once_it_is_accepted",
         ],
         "the running replicas, unless `checkpoint_dir` has a newer one": [
             "a_replica_that_restarts_into_a_running_job_does_not_use_storage",
@@ -59,7 +62,7 @@ CLAIMS = {
             "a_finished_job_stays_unchanged_and_can_be_trained_longer",
         ],
         "trains two more epochs": ["a_finished_job_ends_at_once_or_continues_to_a_higher_total"],
-        "also set a [new run ID]": ["a_replica_started_after_the_end_exits_and_a_new_run_trains"],
+        "and a [new run ID]": ["a_replica_started_after_the_end_exits_and_a_new_run_trains"],
         "job runs that code again": ["a_job_that_is_preempted_in_each_tail_ends_like_plain_torch"],
         "Under Fabric and Accelerate, it does so only if": [
             "a_frameworks_script_skips_the_rest_of_a_tail_outside_of_a_validation",
