@@ -362,7 +362,8 @@ def test_launch_says_why_etcd_cannot_be_used(start: Start, script: Path, own_etc
         (own_etcd.url, "root:wrong"): "refused user and password",
     }
     for (url, user), told in expected.items():
-        run = start("launch", "--groups", 1, "--etcd", url, "--", script, env={"FTKIT_ETCD_USER": user})
+        env = {"FTKIT_ETCD_USER": user, "FTKIT_TOKEN": "an etcd on another host needs a token"}
+        run = start("launch", "--groups", 1, "--etcd", url, "--", script, env=env)
         run.says("waiting for etcd: ")
         run.says(told)
         run.signal(signal.SIGTERM)
