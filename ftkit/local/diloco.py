@@ -260,11 +260,15 @@ class DiLoCo:
             while self._hooks:
                 self._hooks.pop().remove()
             self._round_thread.close(finished=finished)
-        is_first = self.last_round.members[:1] == (self._manager.replica_id,)
-        if finished and is_first and self._manager.settings.group_rank == 0:
+        if finished and self._is_writer and self._manager.settings.group_rank == 0:
             self._last_save.fail_if_outdated()
 
     # -- the final round -------------------------------------------------------------------------------
+
+    @property
+    def _is_writer(self) -> bool:
+        """Whether this replica was the first member of the last round."""
+        return self.last_round.members[:1] == (self._manager.replica_id,)
 
     @property
     def _has_unsent(self) -> bool:
@@ -504,8 +508,7 @@ class DiLoCo:
                 optimizer.state.clear()
         self._needs_round = False
         self._rounds.taken()
-        is_first = place.members[:1] == (self._manager.replica_id,)
-        self._peers.note_merge(place.number, saves=is_first, members=place.members)
+        self._peers.note_merge(place.number, saves=self._is_writer, members=place.members)
 
     def _adopt(self) -> None:
         """Bring this replica in line with the others, for example after it has joined the job.

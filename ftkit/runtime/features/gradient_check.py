@@ -147,9 +147,8 @@ class GradientCheck(Feature):
             return _CALM
         self._lag = 0
         if step.has_peers or self._triage.is_on:
-            is_finite = (
-                step.collectives.finite
-            )  # The vote waits for this copy anyway, and it is the last one.
+            # The vote waits for this copy anyway, and it is the last one.
+            is_finite = step.collectives.finite
             norms = [] if self._is_muted and is_finite else step.passes.norms.read()
         else:  # The norms only feed the log and the counters, so the step does not wait for them.
             norms, self._lag = step.passes.norms.read_arrived() or ([], None)
