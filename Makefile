@@ -85,7 +85,7 @@ $(STAMP): pyproject.toml constraints.txt
 $(DEMO): EXTRAS = local,dashboard
 $(DEMO): pyproject.toml constraints.txt
 	$(call install,$(EXTRAS))
-	@$(BIN)/python -c 'import torch._dynamo, ftkit.preparation'
+	@$(BIN)/python -c 'import torch._dynamo, ftkit.preparation.prepare'
 	@touch $(DEMO)
 
 test: $(STAMP)

@@ -21,9 +21,8 @@ if TYPE_CHECKING:
     from ftkit.algorithms.optimizer import Optimizer
     from ftkit.data.counting import enumerate as enumerate  # `import *` must not replace Python's.
     from ftkit.data.lanes.dataset import Lanes
-    from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.data.parts import parts
-    from ftkit.data.planned_sum import PlannedSum
+    from ftkit.data.samples.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
@@ -32,13 +31,14 @@ if TYPE_CHECKING:
     from ftkit.local.local_sgd import LocalSGD
     from ftkit.loop.savepoint import Savepoint
     from ftkit.manager import Manager
-    from ftkit.preparation import prepare
+    from ftkit.preparation.planned_sum import PlannedSum
+    from ftkit.preparation.prepare import prepare
 
 _HOMES = {
-    "DataLoader": "ftkit.data.loader",
+    "DataLoader": "ftkit.data.samples.loader",
     "DiLoCo": "ftkit.local.diloco",
     "DistributedDataParallel": "ftkit.algorithms.ddp",
-    "DistributedSampler": "ftkit.data.loader",
+    "DistributedSampler": "ftkit.data.samples.loader",
     "FtkitError": "ftkit.errors",
     "GradScaler": "ftkit.algorithms.amp",
     "Lanes": "ftkit.data.lanes.dataset",
@@ -57,8 +57,8 @@ _HOMES = {
     "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
     "parts": "ftkit.data.parts",
-    "PlannedSum": "ftkit.data.planned_sum",
-    "prepare": "ftkit.preparation",
+    "PlannedSum": "ftkit.preparation.planned_sum",
+    "prepare": "ftkit.preparation.prepare",
     "replicate": "ftkit.algorithms.hsdp",
 }
 
@@ -96,8 +96,8 @@ if os.environ.pop("FTKIT_KEEPER_AHEAD", ""):
     importlib.import_module("ftkit.keeper.spawn").spawn_ahead()
 # A launcher's rank may start loader workers, or raise an exception, before it has a manager.
 if "FTKIT_LAUNCH_NEWS" in os.environ:
-    importlib.import_module("ftkit.runtime.loader_workers").shield_workers()
-    importlib.import_module("ftkit.runtime.exit_code").report_exception_at_exit()
+    importlib.import_module("ftkit.process.loader_workers").shield_workers()
+    importlib.import_module("ftkit.process.exit_code").report_exception_at_exit()
 
 
 def __getattr__(name: str) -> object:
@@ -108,7 +108,7 @@ def __getattr__(name: str) -> object:
     try:
         return getattr(importlib.import_module(_HOMES[name]), name)
     except (ImportError, AttributeError):  # The toolkit's parts do not otherwise import the runtime.
-        with importlib.import_module("ftkit.runtime.private_names").explaining_imports():
+        with importlib.import_module("ftkit.process.private_names").explaining_imports():
             raise
     finally:
         if collects:

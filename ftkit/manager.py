@@ -33,19 +33,19 @@ from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.keeper.messages import SetupStatus
 from ftkit.loop.driver import Loops
 from ftkit.loop.lone_exit import LoneExit
+from ftkit.process.changes import undo_later
+from ftkit.process.exit_code import install_exit_code
+from ftkit.process.private_names import check_private_names
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.broadcast import broadcast
 from ftkit.runtime.drivers.hooks import Hook
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.engine import Engine
-from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
 from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.plan import settings_with_plan
-from ftkit.runtime.private_names import check_private_names
-from ftkit.runtime.process_changes import undo_later
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.declaration import declare
 from ftkit.runtime.state.objects import StateObject, check_objects

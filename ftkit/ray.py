@@ -35,7 +35,7 @@ from ray.train.torch import TorchConfig
 from ftkit.config import REPLICA_INDEX, Settings, as_variables
 from ftkit.core.exits import Kind
 from ftkit.errors import AlreadyFinished, ConfigError, StorageError
-from ftkit.runtime.exit_code import kind_of_own_exception, unsaved_code
+from ftkit.process.exit_code import kind_of_own_exception, unsaved_code
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

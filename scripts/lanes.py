@@ -142,7 +142,9 @@ class Job:
         settings["checkpoint_every"] = 5 if (self.folder / "slow").exists() else 1000
         settings["expected_replicas"] = len(self.running) + len(replicas)
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["torch._dynamo", "datasets", "webdataset", "ftkit.preparation"])
+        context.set_forkserver_preload(
+            ["torch._dynamo", "datasets", "webdataset", "ftkit.preparation.prepare"]
+        )
         for replica in replicas:
             own = settings | {"replica_id": f"replica-{replica}"}
             arguments = (self.folder, self._paths, self.total, own, self._fast_until)

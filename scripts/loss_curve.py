@@ -197,7 +197,7 @@ def _follow(run: Run) -> Iterator[Row | None]:
 def train(run: Run) -> list[Row]:
     """Start and kill replicas as the run's steps pass, and return one entry for each step."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["__main__", "torch._dynamo", "ftkit.preparation"])
+    context.set_forkserver_preload(["__main__", "torch._dynamo", "ftkit.preparation.prepare"])
     running: dict[int, BaseProcess] = {}
     steps: dict[int, Row] = {}
     step, heard_at = 0, time.monotonic()

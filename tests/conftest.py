@@ -122,7 +122,7 @@ def _signals() -> Iterator[None]:
 def _exit_code() -> Iterator[None]:
     """Forget the failed last checkpoints of a test's managers, which would set this process's exit code."""
     yield
-    if module := sys.modules.get("ftkit.runtime.exit_code"):
+    if module := sys.modules.get("ftkit.process.exit_code"):
         module._unsaved.clear()
 
 

@@ -36,8 +36,7 @@ LAYERS = {
     "ftkit.groups": 3,
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,
-    "ftkit.runtime.process_changes": 3.9,
-    "ftkit.runtime.exit_code": 4.0,
+    "ftkit.process": 3.9,
     "ftkit.runtime.feature": 4.0,
     "ftkit.runtime.telemetry": 4.0,
     "ftkit.runtime.activity": 4.1,
@@ -46,6 +45,7 @@ LAYERS = {
     "ftkit.runtime.step": 4.3,
     "ftkit.runtime.checkpoints": 4.4,
     "ftkit.runtime.features": 4.4,
+    "ftkit.runtime.checks": 4.4,
     "ftkit.runtime.joining": 4.4,
     "ftkit.runtime.drivers": 4.5,
     "ftkit.runtime.interfaces": 4.55,
@@ -55,7 +55,6 @@ LAYERS = {
     "ftkit.algorithms": 6,
     "ftkit.data": 6,
     "ftkit.local": 6,
-    "ftkit.frameworks": 6,
     "ftkit.preparation": 6,
     "ftkit.accelerate": 7,
     "ftkit.lightning": 7,
@@ -65,6 +64,7 @@ LAYERS = {
     "ftkit.launcher": 7,
     "ftkit.dashboard": 7,
     "ftkit.lab": 8,
+    "ftkit.portcheck": 8.5,
     "ftkit.cli": 9,
     "ftkit.__main__": 10,
 }
@@ -76,15 +76,14 @@ NEIGHBOURS = {
     ("ftkit.keeper", "ftkit.checkpoint"),
     ("ftkit.keeper", "ftkit.etcd"),
     ("ftkit.keeper", "ftkit.groups"),
+    ("ftkit.runtime.checks", "ftkit.runtime.features"),
+    ("ftkit.runtime.joining", "ftkit.runtime.checks"),
     ("ftkit.runtime.joining", "ftkit.runtime.features"),
     ("ftkit.data", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.data"),
-    ("ftkit.frameworks", "ftkit.algorithms"),
-    ("ftkit.frameworks", "ftkit.data"),
     ("ftkit.preparation", "ftkit.algorithms"),
     ("ftkit.preparation", "ftkit.data"),
-    ("ftkit.preparation", "ftkit.frameworks"),
     ("ftkit.transformers", "ftkit.accelerate"),
 }
 """The allowed imports within one layer: parts of one feature, or a unit and its helper."""
@@ -97,10 +96,10 @@ ENVIRONMENT = {
     "ftkit.lab.bench.trainers.with_faults": "NCCL takes its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
-    "ftkit.lab.port.stand_in": "it hands a rank's variables to the fork server, and imports nothing of ftkit",
-    "ftkit.lab.port.fork_server": "a forked process needs the variables that the launcher has set for it",
-    "ftkit.lab.port.loops": "it notices that a script reads WORLD_SIZE",
-    "ftkit.lab.port.sharing": "NCCL and the script take a rank's host and GPU from there only",
+    "ftkit.portcheck.stand_in": "it hands a rank's variables to the fork server without importing ftkit",
+    "ftkit.portcheck.fork_server": "a forked process needs the variables that the launcher has set for it",
+    "ftkit.portcheck.loops": "it notices that a script reads WORLD_SIZE",
+    "ftkit.portcheck.sharing": "NCCL and the script take a rank's host and GPU from there only",
     "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
 }
 """Modules that touch the environment, with the reason."""
@@ -110,8 +109,8 @@ ENVIRONMENT_WRITERS = {
     "ftkit.groups.torch_nccl",
     "ftkit.lab.bench.trainers.with_faults",
     "ftkit.lab.bench.trainers.base",
-    "ftkit.lab.port.fork_server",
-    "ftkit.lab.port.sharing",
+    "ftkit.portcheck.fork_server",
+    "ftkit.portcheck.sharing",
     "ftkit.launcher.standby_rank",
     "ftkit.ray",
 }
@@ -535,7 +534,7 @@ def test_only_the_runtime_the_loop_and_the_manager_see_the_driver():
         if any(hidden.fullmatch(one.module) for one in imports_of(path))
         or any(isinstance(node, ast.Attribute) and node.attr == "_driver" for node in nodes_of(path))
     }
-    assert found == {"ftkit.manager", "ftkit.lab.port.probe"}
+    assert found == {"ftkit.manager", "ftkit.portcheck.probe"}
 
 
 def test_the_driver_and_the_interfaces_stay_small_and_hand_out_no_part():

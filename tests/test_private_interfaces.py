@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.support.dedicated_files import DEDICATED
 
 FTKIT = Path(__file__).resolve().parent.parent / "ftkit"
-ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "preparation", "lightning", "transformers")
 
 ALLOWED = {
     *("_asdict", "_fields", "_make", "_replace"),  # named tuples

@@ -3,7 +3,7 @@
 from ftkit.accelerate import Accelerator  # instead of: from accelerate import Accelerator
 """
 
-from ftkit.runtime.private_names import explaining_imports
+from ftkit.process.private_names import explaining_imports
 
 with explaining_imports():
     from ftkit.accelerate.accelerator import Accelerator

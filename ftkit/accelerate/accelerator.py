@@ -22,14 +22,14 @@ from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
 from ftkit.accelerate.trackers import Trackers
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.data.accelerated import LoaderState, is_prepared, without_models, without_wrappers
 from ftkit.data.proxy import patched
-from ftkit.frameworks.group import any_in_group
-from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
+from ftkit.data.sources.accelerated import LoaderState, is_prepared, without_models, without_wrappers
 from ftkit.loop.pace import Rest
 from ftkit.manager import Manager, adapter_interface, is_main_process, state_of
-from ftkit.runtime.exit_code import install_exit_code
-from ftkit.runtime.private_names import check_private_names
+from ftkit.preparation.group import any_in_group
+from ftkit.preparation.prepared import Prepared, PreparedLoader, place_to_save
+from ftkit.process.exit_code import install_exit_code
+from ftkit.process.private_names import check_private_names
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 

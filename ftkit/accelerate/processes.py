@@ -24,10 +24,10 @@ from accelerate.utils import DistributedType, recursively_apply
 
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.frameworks import numbers
-from ftkit.frameworks.group import any_in_group, gather_in_group
-from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.preparation import numbers
+from ftkit.preparation.group import any_in_group, gather_in_group
+from ftkit.preparation.prepared import place_of
 
 
 class Processes:

@@ -45,8 +45,8 @@ from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
+from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.state.divergence import highest_of_many
 from ftkit.runtime.state.torch_inside import buffers_of
 from ftkit.telemetry.audible import AboutResult, ResultLogger

@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from ftkit.algorithms.torch_inside import ScheduleStep
-from ftkit.runtime.process_changes import Patch
+from ftkit.process.changes import Patch
 
 Around = Callable[[ScheduleStep], AbstractContextManager[None]]
 

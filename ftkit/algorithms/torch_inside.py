@@ -20,7 +20,7 @@ from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.checkpoint.torch_inside import version_of
 from ftkit.errors import ConfigError
-from ftkit.runtime.private_names import check_once
+from ftkit.process.private_names import check_once
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp, uncompiled
 
 P = ParamSpec("P")

@@ -63,13 +63,13 @@ from ftkit.config.settings import given
 from ftkit.config.values import seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.lab.port.compare import MIN_UPDATES
-from ftkit.lab.port.findings import Finding, Gravity
-from ftkit.lab.port.records import PortRun
-from ftkit.lab.port.runs import LOG, PortCheck
 from ftkit.launcher.gpus import SHARING, need_gpus, share_one_gpu
 from ftkit.launcher.guardian import die_with_parent
 from ftkit.launcher.spec import command_line
+from ftkit.portcheck.compare import MIN_UPDATES
+from ftkit.portcheck.findings import Finding, Gravity
+from ftkit.portcheck.records import PortRun
+from ftkit.portcheck.runs import LOG, PortCheck
 from ftkit.telemetry.logs import plain
 
 EXAMPLES = """\

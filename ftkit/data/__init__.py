@@ -2,13 +2,11 @@
 
 `ledger.py` holds the position in the data, and `feed.py` keeps it equal on all replicas. It has two fronts:
 
-* `ftkit.DataLoader` (`loader.py`, `cursor.py`) assigns single samples.
+* `ftkit.DataLoader` (`samples/`) assigns single samples.
 * `ftkit.prepare` and the adapters assign the whole batches of the user's loader (`batches.py`, `dealer.py`).
-  `epochs.py` reads them by index (`indexed.py`), in order (`streamed.py`) or in `lanes/`.
+  `epochs.py` reads them from `sources/` or from `lanes/`.
 
-`ranks.py` and `order.py` run the user's samplers, and `prefetch.py` loads batches by index for both fronts.
-
-`checks/` finds out whether the script has already divided the data, and whether all replicas read one order.
+`discovery/` finds out whether the script has already divided the data, and whether replicas read one order.
 
 `ledger.py` defines places, draws, deals and holes. A *filler* is a copied batch for a rank that has none. A
 *peek* is a draw at which the script only looks, so it is put back.

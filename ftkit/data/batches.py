@@ -25,17 +25,17 @@ from torch.utils.data import IterableDataset
 from ftkit.core.triage import Data
 from ftkit.data.dealer import Dealer
 from ftkit.data.epochs import Epoch, Epochs
-from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.source import LanedSource
 from ftkit.data.lanes.table import Owner
 from ftkit.data.ledger import Deal, Place
 from ftkit.data.parts import PlannedDraw
 from ftkit.data.planner import Planner
 from ftkit.data.proxy import LoaderProxy, length_of
-from ftkit.data.sharding import has_indices
 from ftkit.data.shares import filler_at
+from ftkit.data.sources.indexed import IndexedEpoch
+from ftkit.data.sources.sharding import has_indices
+from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.data.stream import StreamPosition
-from ftkit.data.streamed import StreamedEpoch
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
 

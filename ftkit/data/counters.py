@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from ftkit.data.streaming_libraries import EPOCH_COUNTERS, library_of
+from ftkit.data.sources.streaming_libraries import EPOCH_COUNTERS, library_of
 from ftkit.data.walk import walk
 from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_generator
 from ftkit.runtime.state.hidden import attributes_of, report

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ftkit.core.triage import Data
-from ftkit.data.checks.stream_check import hash_of
+from ftkit.data.discovery.stream_check import hash_of
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import num_positions

@@ -13,14 +13,12 @@ from typing import Any
 
 import msgspec
 
-from ftkit.data import sharding
-from ftkit.data.checks.division import Division
-from ftkit.data.checks.division_policy import DivisionPolicy
-from ftkit.data.checks.order_check import OrderCheck
-from ftkit.data.checks.stream_check import StreamCheck
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
-from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
+from ftkit.data.discovery.division import Division
+from ftkit.data.discovery.division_policy import DivisionPolicy
+from ftkit.data.discovery.order_check import OrderCheck
+from ftkit.data.discovery.stream_check import StreamCheck
 from ftkit.data.lanes.planned import PlannedLanes
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
@@ -28,16 +26,18 @@ from ftkit.data.planner import Planner
 from ftkit.data.positions import OwnPositions, parts_of
 from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
-from ftkit.data.replay import Replay
 from ftkit.data.shares import Shares
+from ftkit.data.sources import sharding
+from ftkit.data.sources.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
+from ftkit.data.sources.replay import Replay
+from ftkit.data.sources.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
+from ftkit.data.sources.streaming_libraries import library_of, undivide
 from ftkit.data.stream import StreamPosition, num_positions
-from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
-from ftkit.data.streaming_libraries import library_of, undivide
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, loops_of, state_of
+from ftkit.runtime.checks.library_check import check_split_by_node
 from ftkit.runtime.feature import Feature, Poll
-from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +135,7 @@ class Epochs(Feature):
         if self.lanes and getattr(self._splits, "split_batches", False):
             raise ConfigError("ftkit.Lanes gives each rank whole batches; turn off split_batches")
         if self._splits:
-            from ftkit.data import accelerated  # Accelerate is optional
+            from ftkit.data.sources import accelerated  # Accelerate is optional
 
             loader, split = accelerated.prepare(loader, self._splits, planned)
         self.loader, inner = loader, inner_loader(loader)

@@ -9,8 +9,8 @@ from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
+from ftkit.runtime.checks.gradient_check import DrawnBatches
 from ftkit.runtime.feature import Feature, Numbers, Poll
-from ftkit.runtime.features.gradient_check import DrawnBatches
 
 logger = logging.getLogger(__name__)
 

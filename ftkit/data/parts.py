@@ -29,7 +29,7 @@ from ftkit.data.part_traces import Traces
 from ftkit.data.part_watch import PartWatch, marks_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
-from ftkit.runtime.features.batch_check import tensors_within
+from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.seeds import Generators, restored, seed
 from ftkit.runtime.step.planned import SKIPS_BACKWARD

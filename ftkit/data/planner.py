@@ -13,18 +13,18 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ftkit.data.checks.stream_check import hash_of
 from ftkit.data.copying import deep_copy_of
 from ftkit.data.dealer import Dealer
-from ftkit.data.indexed import IndexedEpoch
+from ftkit.data.discovery.stream_check import hash_of
 from ftkit.data.lanes.table import Owner
 from ftkit.data.ledger import Place
 from ftkit.data.part_traces import Traces
 from ftkit.data.parts import PlannedDraw, PlannedPart, Unloaded
+from ftkit.data.sources.indexed import IndexedEpoch
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
 from ftkit.runtime.activity.timer import Use
-from ftkit.runtime.features.batch_check import tensors_within
+from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.seeds import Generators, global_generators, restored, seed, seeded
 
 logger = logging.getLogger(__name__)

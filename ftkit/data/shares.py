@@ -15,14 +15,14 @@ from typing import Any
 
 import msgspec
 
-from ftkit.data.checks.division import Division
-from ftkit.data.checks.verdict import DataKind
 from ftkit.data.dealer import Dealer
-from ftkit.data.indexed import IndexedEpoch
+from ftkit.data.discovery.division import Division
+from ftkit.data.discovery.verdict import DataKind
 from ftkit.data.ledger import Place
 from ftkit.data.proxy import length_of
+from ftkit.data.sources.indexed import IndexedEpoch
+from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.data.stream import StreamPosition
-from ftkit.data.streamed import StreamedEpoch
 from ftkit.errors import DataError
 
 logger = logging.getLogger(__name__)

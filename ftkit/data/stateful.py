@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ftkit.data.positions import PENDING_STATE, parts_of
-from ftkit.data.sharding import has_indices
+from ftkit.data.sources.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.objects import Stateful
 

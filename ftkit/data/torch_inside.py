@@ -14,7 +14,7 @@ from torch.utils.data.dataloader import DataLoader, _BaseDataLoaderIter
 
 from ftkit.algorithms.torch_inside import outside_compiler
 from ftkit.data.proxy import patched
-from ftkit.runtime.process_changes import Patch
+from ftkit.process.changes import Patch
 
 KEPT_ITERATOR = "_iterator"
 """The attribute in which a DataLoader keeps the iterator of its persistent workers."""

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 FORKABLE = (
     *("torch", "numpy.random", "torch._dynamo", "sympy"),
-    *("ftkit.manager", "ftkit.preparation", "ftkit.algorithms.ddp", "ftkit.data.loader"),
+    *("ftkit.manager", "ftkit.preparation.prepare", "ftkit.algorithms.ddp", "ftkit.data.samples.loader"),
 )
 """The modules that are imported before a fork. `tests/launcher/test_forking.py` shows that this is safe.
 

@@ -24,8 +24,8 @@ from pathlib import Path
 from ftkit.keeper.spawn import forget_ahead, spawn_ahead
 from ftkit.launcher.forking import FORKABLE, fork_successor
 from ftkit.launcher.imported import Imported
-from ftkit.runtime.exit_code import report_exception_at_exit
-from ftkit.runtime.loader_workers import shield_workers
+from ftkit.process.exit_code import report_exception_at_exit
+from ftkit.process.loader_workers import shield_workers
 
 RESTART_S = 2.0
 """For how many seconds a forked standby leaves the cores to the restarted rank."""

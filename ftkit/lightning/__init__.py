@@ -22,8 +22,8 @@ from functools import lru_cache, partial
 from typing import Any
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.exit_code import install_exit_code
-from ftkit.runtime.private_names import check_private_names
+from ftkit.process.exit_code import install_exit_code
+from ftkit.process.private_names import check_private_names
 
 __all__ = ["FtkitStrategy", "ModelParallelStrategy", "register_strategy"]
 

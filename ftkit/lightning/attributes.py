@@ -8,9 +8,9 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from ftkit.frameworks.attributes import ChangedAttributes, layers_of
 from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
 from ftkit.manager import adapter_interface
+from ftkit.preparation.attributes import ChangedAttributes, layers_of
 from ftkit.runtime.state.hidden import attributes_of, walk
 
 

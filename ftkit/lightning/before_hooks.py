@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from ftkit.frameworks.attributes import ChangedAttributes
 from ftkit.lightning.lightning_inside import loaders_epoch
+from ftkit.preparation.attributes import ChangedAttributes
 from ftkit.runtime.state.registry import can_be_sent
 
 

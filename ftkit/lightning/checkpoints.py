@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftkit.frameworks.group import any_in_group
-from ftkit.frameworks.prepared import holds_shards
-from ftkit.frameworks.saving import staged
 from ftkit.manager import Manager, adapter_interface
+from ftkit.preparation.group import any_in_group
+from ftkit.preparation.prepared import holds_shards
+from ftkit.preparation.saving import staged
 
 logger = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ import torch
 
 from ftkit.algorithms.gather import all_gather
 from ftkit.errors import ConfigError
-from ftkit.frameworks.numbers import gather, reduce
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
 from ftkit.lightning.sections import Sections
 from ftkit.manager import Manager, adapter_interface, note_final_hooks
+from ftkit.preparation.numbers import gather, reduce
 
 _OWN_BARRIERS = ("pre_setup", "post_setup", "run-stage", "_CheckpointConnector.resume_end")
 """Lightning's barriers before the loop. If they waited, a replica that hangs there would stop the job."""

@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
-from ftkit.frameworks.prepared import place_of, planned_place
 from ftkit.lightning.checkpoints import UnreadableCheckpoint
 from ftkit.lightning.options import Options, check_processes
 from ftkit.lightning.place import device_at
 from ftkit.manager import Manager, is_main_process
+from ftkit.preparation.prepared import place_of, planned_place
 
 Base: Any = object
 """Stands for the next base class, a strategy of the Lightning package that the script turns out to use."""

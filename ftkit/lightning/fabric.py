@@ -25,8 +25,6 @@ from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.frameworks.numbers import gather, reduce
-from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded, place_to_save
 from ftkit.lightning import create_parallel, first_of, register
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
@@ -44,8 +42,10 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.manager import Manager, adapter_interface, is_main_process
-from ftkit.runtime.exit_code import install_exit_code
-from ftkit.runtime.private_names import check_private_names
+from ftkit.preparation.numbers import gather, reduce
+from ftkit.preparation.prepared import Prepared, PreparedLoader, is_sharded, place_to_save
+from ftkit.process.exit_code import install_exit_code
+from ftkit.process.private_names import check_private_names
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
 __all__ = ["FtkitStrategy", "ModelParallelStrategy", "register_strategy"]

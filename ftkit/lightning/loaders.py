@@ -13,14 +13,14 @@ from torch.utils.data import DistributedSampler
 
 from ftkit.data.batches import Batches
 from ftkit.data.proxy import length_of, patched
-from ftkit.data.sharding import has_indices
+from ftkit.data.sources.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.parts import PartRunner
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, loops_of, passes_of, state_of
-from ftkit.runtime.process_changes import Patch
+from ftkit.process.changes import Patch
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)

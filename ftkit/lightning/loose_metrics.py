@@ -15,11 +15,11 @@ from typing import Any, ClassVar
 
 import torch
 
-from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import Prepared
 from ftkit.lightning.metrics import save_totals, wrap_all_metrics
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import adapter_interface, loops_of, undo_at_shutdown
+from ftkit.preparation.numbers import gather
+from ftkit.preparation.prepared import Prepared
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.

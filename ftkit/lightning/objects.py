@@ -6,9 +6,9 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from ftkit.frameworks.numbers import exchange
-from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, share_in_setup
+from ftkit.preparation.numbers import exchange
+from ftkit.preparation.prepared import place_of
 from ftkit.runtime.state.values import SETUP_BYTES, deserialize, serialize
 from transport.errors import UnsupportedState
 

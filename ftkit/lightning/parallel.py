@@ -15,10 +15,10 @@ import torch.distributed as dist
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
-from ftkit.frameworks.group import any_in_group, shared_folder
-from ftkit.frameworks.saving import folder_to_load, staged
 from ftkit.lightning.common import Base
 from ftkit.lightning.ranks import tell_first
+from ftkit.preparation.group import any_in_group, shared_folder
+from ftkit.preparation.saving import folder_to_load, staged
 
 
 class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightning's ModelParallelStrategy

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from ftkit.algorithms.torch_inside import outside_compiler
 from ftkit.data.parts import PlannedPart
 from ftkit.data.proxy import patched
-from ftkit.frameworks.numbers import try_exchange
 from ftkit.lightning import lightning_inside as inside
 from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.preparation.numbers import try_exchange
 from ftkit.runtime.feature import Feature
 
 _REDUCTIONS: dict[str, Callable[[list[float]], float]] = {"sum": sum, "max": max, "min": min}

@@ -21,7 +21,7 @@ from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.attributes import is_from_lightning
 from ftkit.lightning.part_logs import PartLogs
 from ftkit.manager import Manager, passes_of
-from ftkit.runtime.features.batch_check import tensors_within
+from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.seeds import global_generators, seed, seeded
 
 _EDITED = (

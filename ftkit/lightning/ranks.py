@@ -17,8 +17,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError
-from ftkit.frameworks.group import gather_in_group
 from ftkit.lightning.common import CommonStrategy
+from ftkit.preparation.group import gather_in_group
 from ftkit.runtime.state.registry import reshard
 from ftkit.runtime.state.values import deserialize, serialize
 from transport.errors import UnsupportedState

@@ -14,9 +14,6 @@ from torch import nn
 from ftkit.algorithms.hsdp import shard
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
-from ftkit.frameworks.group import any_in_group
-from ftkit.frameworks.numbers import average_statistics, clip_alike
-from ftkit.frameworks.prepared import is_sharded
 from ftkit.lightning.lightning_inside import unwrap_optimizer
 from ftkit.lightning.ranks import (
     RanksOfGroup,
@@ -26,6 +23,9 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.lightning.strategy import ReplicaStrategy
+from ftkit.preparation.group import any_in_group
+from ftkit.preparation.numbers import average_statistics, clip_alike
+from ftkit.preparation.prepared import is_sharded
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from ftkit.runtime.state.registry import reshard
 

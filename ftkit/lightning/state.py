@@ -14,12 +14,12 @@ from ftkit.core.script import Do
 from ftkit.core.trainer_script import TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError, JobMismatch
-from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of, state_of
+from ftkit.preparation.torch_inside import host_copy, remember_members
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent

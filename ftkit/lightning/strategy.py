@@ -11,10 +11,6 @@ from typing import Any
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.data.proxy import patched
-from ftkit.frameworks.logged import GOODPUT, REPLICAS
-from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import is_sharded, place_to_save
-from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
@@ -27,7 +23,11 @@ from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.manager import Manager, adapter_interface, loops_of, state_of
-from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
+from ftkit.preparation.logged import GOODPUT, REPLICAS
+from ftkit.preparation.numbers import gather
+from ftkit.preparation.prepared import is_sharded, place_to_save
+from ftkit.preparation.trainings import settings_of_training
+from ftkit.process.loader_workers import SHUTDOWN_SIGNALS
 from ftkit.runtime.state.objects import check_objects
 
 

@@ -6,6 +6,6 @@ updates the global parameters, of which every member has an identical copy in ho
 counts steps, provides the captures, and adds the other members' progress to the model (`diloco.py`).
 
 Between rounds the quorum can change at no cost, so a joiner is admitted immediately. Each round also assigns
-the samples for the following steps (`data/held.py`). If a member dies, its samples that have not yet
+the samples for the following steps (`data/samples/held.py`). If a member dies, its samples that have not yet
 contributed to a round are assigned to other members.
 """

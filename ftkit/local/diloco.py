@@ -20,7 +20,7 @@ from torch import nn
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
-from ftkit.data.allocator import SampleAllocator
+from ftkit.data.samples.allocator import SampleAllocator
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.local.fragments import FragmentSchedule, fragments_of
@@ -34,8 +34,8 @@ from ftkit.local.script_state import LoopPoint, ScriptState, groups_of
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
-from ftkit.runtime.features.batch_check import UncopiedHook
-from ftkit.runtime.features.restore_check import StateProbe
+from ftkit.runtime.checks.batch_check import UncopiedHook
+from ftkit.runtime.checks.restore_check import StateProbe
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
 from ftkit.telemetry.audible import ResultLogger

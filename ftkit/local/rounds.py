@@ -17,8 +17,8 @@ import torch
 import xxhash
 
 from ftkit.core.model import Version
-from ftkit.data.allocator import Allocated, SampleAllocator
-from ftkit.data.held import HeldProgress
+from ftkit.data.samples.allocator import Allocated, SampleAllocator
+from ftkit.data.samples.held import HeldProgress
 from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.local.fragments import FragmentSchedule

@@ -15,8 +15,8 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from ftkit.errors import FINAL_EXIT
-from ftkit.runtime.exit_code import before_thread_pools_close, note_final_save, unsaved_code
-from ftkit.runtime.features.batch_check import UncopiedHook
+from ftkit.process.exit_code import before_thread_pools_close, note_final_save, unsaved_code
+from ftkit.runtime.checks.batch_check import UncopiedHook
 
 logger = logging.getLogger(__name__)
 

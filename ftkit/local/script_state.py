@@ -29,8 +29,8 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from ftkit.process.changes import Patch
 from ftkit.runtime.drivers.peers import Peers
-from ftkit.runtime.process_changes import Patch
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.tree import map_leaves, tensors_in
 from transport.state.match import Examples

@@ -20,9 +20,9 @@ from ftkit.loop.repeats import undone, without_new_groups
 from ftkit.loop.savepoint import Savepoint
 from ftkit.loop.small_state import SmallState
 from ftkit.loop.source import BatchSource
+from ftkit.process.exit_code import has_crashed
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.state.registry import StateRegistry

@@ -12,8 +12,8 @@ from contextlib import ExitStack, suppress
 
 from torch.utils.hooks import RemovableHandle
 
-from ftkit.runtime.exit_code import has_crashed
-from ftkit.runtime.features.batch_check import UncopiedHook
+from ftkit.process.exit_code import has_crashed
+from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.state.registry import StateRegistry
 

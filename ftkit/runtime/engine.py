@@ -37,19 +37,8 @@ from ftkit.errors import (
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
-from ftkit.runtime.activity.compilation import Compilations
-from ftkit.runtime.activity.progress import ProgressReporter
-from ftkit.runtime.activity.stuck import may_wait
-from ftkit.runtime.address_monitor import AddressMonitor
-from ftkit.runtime.bootstrap import Bootstrap
-from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
-from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.checkpoints.loop_watch import LoopWatch
-from ftkit.runtime.checkpoints.membership import Attendance
-from ftkit.runtime.checkpoints.ownership import Ownership
-from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.drivers.peers import Peers, refuse_shared
-from ftkit.runtime.exit_code import (
+from ftkit.process.changes import in_this_process, undo_later
+from ftkit.process.exit_code import (
     before_thread_pools_close,
     describe_error,
     describe_exit,
@@ -60,21 +49,34 @@ from ftkit.runtime.exit_code import (
     running_script,
     stack,
 )
+from ftkit.process.sigterm import install_sigterm
+from ftkit.runtime.activity.compilation import Compilations
+from ftkit.runtime.activity.progress import ProgressReporter
+from ftkit.runtime.activity.stuck import may_wait
+from ftkit.runtime.address_monitor import AddressMonitor
+from ftkit.runtime.bootstrap import Bootstrap
+from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
+from ftkit.runtime.checkpoints.contents import Reason
+from ftkit.runtime.checkpoints.loop_watch import LoopWatch
+from ftkit.runtime.checkpoints.membership import Attendance
+from ftkit.runtime.checkpoints.ownership import Ownership
+from ftkit.runtime.checks.batch_check import BatchCheck
+from ftkit.runtime.checks.collective_check import CollectiveCheck
+from ftkit.runtime.checks.final_check import PATIENCE_S, FinalCheck
+from ftkit.runtime.checks.frozen_sums import FrozenSums
+from ftkit.runtime.checks.gradient_check import GradientCheck
+from ftkit.runtime.checks.hyperparameter_check import HyperparameterCheck
+from ftkit.runtime.checks.library_check import LibraryCheck
+from ftkit.runtime.checks.rank_check import RankCheck
+from ftkit.runtime.checks.restore_check import RestoreCheck
+from ftkit.runtime.checks.scheduler_check import SchedulerCheck
+from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.features.arbiter import Arbiter
-from ftkit.runtime.features.batch_check import BatchCheck
-from ftkit.runtime.features.collective_check import CollectiveCheck
-from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
-from ftkit.runtime.features.frozen_sums import FrozenSums
-from ftkit.runtime.features.gradient_check import GradientCheck
-from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
-from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
-from ftkit.runtime.features.rank_check import RankCheck
-from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.result_warnings import ResultWarnings
 from ftkit.runtime.features.retuning import Retuning
-from ftkit.runtime.features.scheduler_check import SchedulerCheck
 from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.features.update_draws import UpdateDraws
@@ -89,7 +91,6 @@ from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.joining.stream import MomentStream
 from ftkit.runtime.notice import Notice
 from ftkit.runtime.plan import StoredPlan
-from ftkit.runtime.process_changes import in_this_process, undo_later
 from ftkit.runtime.quorum.comparison import Comparer
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
@@ -98,7 +99,6 @@ from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.shared_signals import SharedSignals
-from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
 from ftkit.runtime.step.standing import Standing

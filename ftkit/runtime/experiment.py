@@ -43,9 +43,9 @@ from ftkit.config.run import (
 from ftkit.config.secrecy import attach_secrets, is_credential, may_hold_secret, stored_hash
 from ftkit.core.experiment import DIRECTORY, REVISION, Experiment, short_hash
 from ftkit.errors import StorageError
+from ftkit.process.start_folder import start_folders
 from ftkit.runtime.first_start import with_first_start
 from ftkit.runtime.own_files import READ_BYTES, hash_own_files
-from ftkit.runtime.start_folder import start_folders
 from ftkit.runtime.state.hyperparameters import as_constructed
 from ftkit.runtime.state.trainings import Training
 

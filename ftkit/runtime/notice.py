@@ -12,10 +12,10 @@ from ftkit.config.deadline import read_deadline
 from ftkit.config.settings import launch_pipe
 from ftkit.core.notice import Act, Times, decide, handover_left_s
 from ftkit.keeper.messages import HasNotice
+from ftkit.process.sigterm import discard_unread_output
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.departure import PREPARE_S
-from ftkit.runtime.sigterm import discard_unread_output
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config.paths import escape_path
 from ftkit.core.experiment import short_hash
 from ftkit.errors import StorageError
-from ftkit.runtime.start_folder import start_folders
+from ftkit.process.start_folder import start_folders
 
 READ_BYTES = 1 << 20
 """How much of a file is compared, together with its size. A larger file is data, not a configuration."""

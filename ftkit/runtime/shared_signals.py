@@ -19,9 +19,9 @@ from types import FrameType
 from typing import NoReturn
 
 from ftkit.core.rank import Phase
+from ftkit.process.changes import Handler, is_main_thread, replace_handler, restore_handler
+from ftkit.process.sigterm import is_second_request
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.process_changes import Handler, is_main_thread, replace_handler, restore_handler
-from ftkit.runtime.sigterm import is_second_request
 
 
 class SharedSignals(Feature):

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar, cast
 
-from ftkit.runtime.process_changes import in_this_process
+from ftkit.process.changes import in_this_process
 
 P = ParamSpec("P")
 T = TypeVar("T")

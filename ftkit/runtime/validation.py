@@ -30,8 +30,8 @@ from ftkit.errors import GroupError
 from ftkit.groups.link import StoreLink
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
+from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.interfaces.adapters import AdapterInterface

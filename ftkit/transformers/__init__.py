@@ -6,7 +6,7 @@ gradient clipping.
 docs/transformers.md and docs/details.md list the limits.
 """
 
-from ftkit.runtime.private_names import explaining_imports
+from ftkit.process.private_names import explaining_imports
 
 with explaining_imports():
     from ftkit.transformers.callback import FtkitCallback

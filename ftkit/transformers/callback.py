@@ -20,12 +20,12 @@ from transformers.trainer_utils import TrainOutput
 from ftkit.accelerate.options import check_accelerator, with_timeout
 from ftkit.config import Settings, is_set
 from ftkit.errors import ConfigError
-from ftkit.frameworks.group import any_in_group
-from ftkit.frameworks.prepared import is_sharded
-from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager, note_final_hooks
-from ftkit.runtime.exit_code import install_exit_code
-from ftkit.runtime.private_names import check_private_names
+from ftkit.preparation.group import any_in_group
+from ftkit.preparation.prepared import is_sharded
+from ftkit.preparation.trainings import settings_of_training
+from ftkit.process.exit_code import install_exit_code
+from ftkit.process.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.main_process import MainProcess

@@ -17,8 +17,8 @@ from ftkit.checkpoint.limits import LEAST_S, limited, request
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError
-from ftkit.frameworks.group import shared_folder
-from ftkit.frameworks.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
+from ftkit.preparation.group import shared_folder
+from ftkit.preparation.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
 
 logger = logging.getLogger(__name__)
 

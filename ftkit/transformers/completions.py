@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftkit.frameworks import numbers
+from ftkit.preparation import numbers
 
 logger = logging.getLogger(__name__)
 

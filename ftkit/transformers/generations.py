@@ -22,8 +22,8 @@ from transformers import set_seed
 
 from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
-from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, loader_interface
+from ftkit.preparation.prepared import place_of
 from ftkit.transformers.completions import NOTHING, decode, encode
 
 LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})

@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftkit.frameworks.prepared import check_ranks
 from ftkit.manager import Manager, state_of
+from ftkit.preparation.prepared import check_ranks
 
 logger = logging.getLogger(__name__)
 

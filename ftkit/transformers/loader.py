@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 from ftkit.accelerate.processes import Processes
 from ftkit.data.batches import Batches
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
-from ftkit.data.sharding import sharder_of
+from ftkit.data.sources.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, passes_of
 from ftkit.transformers.generations import PromptBatches, generates

@@ -13,8 +13,8 @@ from ftkit.accelerate.processes import Processes
 from ftkit.data.copying import copy_of
 from ftkit.data.parts import Parts, PlannedDraw, PlannedPart
 from ftkit.data.proxy import patched
-from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.preparation.prepared import place_of
 from ftkit.transformers import trainer_inside as inside
 
 _IGNORED = -100

@@ -24,11 +24,11 @@ from ftkit.core.script_states import State
 from ftkit.core.trainer_script import PeersFinished, TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.frameworks.group import any_in_group, first_rank_folders
-from ftkit.frameworks.logged import GOODPUT, REPLICAS
-from ftkit.frameworks.prepared import place_of, replicate_model
-from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
+from ftkit.preparation.group import any_in_group, first_rank_folders
+from ftkit.preparation.logged import GOODPUT, REPLICAS
+from ftkit.preparation.prepared import place_of, replicate_model
+from ftkit.preparation.saving import LoadFailure
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.registry import reshard
 from ftkit.telemetry.audible import AboutResult, ResultLogger

@@ -22,9 +22,9 @@ from transformers.trainer_callback import ExportableState
 from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
-from ftkit.frameworks.attributes import ModelAttributes
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
+from ftkit.preparation.attributes import ModelAttributes
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent

@@ -11,7 +11,7 @@ from torch import nn
 import ftkit
 from ftkit.algorithms.gradients import Bucket, make_buckets
 from ftkit.algorithms.inventory import Inventory
-from ftkit.runtime.features.restore_check import StateProbe
+from ftkit.runtime.checks.restore_check import StateProbe
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import ftkit
-from ftkit.frameworks.numbers import average_statistics
+from ftkit.preparation.numbers import average_statistics
 
 from .conftest import DEADLINE_S, Replicas
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.data.counters import Counters
-from ftkit.data.streamed import StreamedSource
+from ftkit.data.sources.streamed import StreamedSource
 from ftkit.manager import passes_of
 
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", LITDATA_DISABLE_VERSION_CHECK="1")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.data.cursor import Cursor
+from ftkit.data.samples.cursor import Cursor
 from ftkit.data.stream import Part, Stream, StreamPosition
 from ftkit.errors import ConfigError, JobMismatch
 from tests.algorithms.scripted import ScriptedManager, World

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader as TorchDataLoader
 from torch.utils.data import IterableDataset
 
 import ftkit
-from ftkit.data.loader import DataLoader, DistributedSampler
+from ftkit.data.samples.loader import DataLoader, DistributedSampler
 from ftkit.errors import ConfigError, FtkitError
 from tests.algorithms.scripted import ScriptedManager, World
 
@@ -261,7 +261,7 @@ KILLED = """
     import os, sys, time
     sys.path.insert(0, sys.argv[1])
     from scripted import World
-    from ftkit.data.loader import DataLoader
+    from ftkit.data.samples.loader import DataLoader
 
     class Slow:
         def __len__(self): return 100

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.data.allocator import Allocated, SampleAllocator
-from ftkit.data.held import Allocation, HeldProgress
+from ftkit.data.samples.allocator import Allocated, SampleAllocator
+from ftkit.data.samples.held import Allocation, HeldProgress
 from ftkit.data.stream import Stream, StreamPosition, num_positions, slice_spans
 from ftkit.errors import ConfigError, JobMismatch
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 
 import ftkit
-from ftkit.data.checks.fingerprints import agreement, record
+from ftkit.data.discovery.fingerprints import agreement, record
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.runtime.step.channel import Channel
 from tests.algorithms.conftest import replicas

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler
 
-from ftkit.data import order, ranks
 from ftkit.data.randomness import Randomness, decode, encode
-from ftkit.data.streamed import StreamedSource
+from ftkit.data.sources import order, ranks
+from ftkit.data.sources.streamed import StreamedSource
 from tests.data.jobs import Script
 from tests.support.batches import CASES, Job, case
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ftkit.data.checks.stream_check import hash_of
+from ftkit.data.discovery.stream_check import hash_of
 
 ROWS = torch.arange(1.0, 13.0).reshape(4, 3) / 7
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
 
-from ftkit.data.checks import probe, undo
-from ftkit.data.checks.verdict import DataKind, Reading, judge, judge_once
+from ftkit.data.discovery import probe, undo
+from ftkit.data.discovery.verdict import DataKind, Reading, judge, judge_once
 
 SIZE = 64
 COMMON, SHARES, UNKNOWN = DataKind

@@ -9,8 +9,8 @@ import ray.train
 
 import ftkit
 from ftkit.errors import AlreadyFinished, ConfigError, Left, StorageError
+from ftkit.process.exit_code import note_final_save
 from ftkit.ray import WORKER_ENV, FtkitConfig
-from ftkit.runtime.exit_code import note_final_save
 
 ETCD = "127.0.0.1:2379"
 

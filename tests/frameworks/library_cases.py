@@ -33,8 +33,8 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 import ftkit
 from ftkit.data.batches import Batches
 from ftkit.errors import ConfigError
-from ftkit.lab.port.torch_inside import surround
-from ftkit.runtime.features.library_check import LibraryCheck
+from ftkit.portcheck.torch_inside import surround
+from ftkit.runtime.checks.library_check import LibraryCheck
 from tests.algorithms.hsdp_world import Place, World, manager
 
 ARCHIVES, SAMPLES = 8, 32
@@ -137,7 +137,7 @@ def with_ddp(place: Place, settings: dict[str, Any], folder: Path) -> dict[str, 
 def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: bool) -> dict[str, Any]:
     gc.collect()
     log, model = logging.handlers.BufferingHandler(10), nn.Linear(4, 3)
-    logging.getLogger("ftkit.runtime.features.library_check").handlers[:] = [log]
+    logging.getLogger("ftkit.runtime.checks.library_check").handlers[:] = [log]
     with manager(settings) as m:
         m.register_state({"model": model})
         net = ftkit.DistributedDataParallel(m, model)
@@ -164,7 +164,7 @@ def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: 
 def judge_loader(place: Place, settings: dict[str, Any], kind: str) -> str:
     """Return whether Lightning's and Fabric's adapters refuse a training loader, warn, or accept it."""
     log = logging.handlers.BufferingHandler(100)
-    logging.getLogger("ftkit.runtime.features.library_check").handlers[:] = [log]
+    logging.getLogger("ftkit.runtime.checks.library_check").handlers[:] = [log]
     gc.collect()  # The pipelines of earlier cases must be gone.
     urls = [f"unread-{place.group if kind == 'by hand' else 0}.tar"]
     splitter = None if kind == "ported" else wds.split_by_node

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import ftkit
-from ftkit.frameworks.attributes import ModelAttributes
+from ftkit.preparation.attributes import ModelAttributes
 
 
 def gate():

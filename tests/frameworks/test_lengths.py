@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
-from ftkit.frameworks.prepared import Prepared
+from ftkit.preparation.prepared import Prepared
 
 DATA = torch.arange(8.0)[:, None]
 

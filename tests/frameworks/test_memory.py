@@ -20,8 +20,8 @@ from torch.distributed.fsdp import fully_shard
 
 import ftkit
 from ftkit.checkpoint import buffer
-from ftkit.frameworks.torch_inside import host_copy
 from ftkit.loop import host_savepoint
+from ftkit.preparation.torch_inside import host_copy
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from tests.algorithms.hsdp_world import World, manager
 

@@ -12,7 +12,7 @@ import torch
 import ftkit
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
-from ftkit.runtime.private_names import NAMES, TESTED, check_once, check_private_names
+from ftkit.process.private_names import NAMES, TESTED, check_once, check_private_names
 from tests.support.dedicated_files import DEDICATED
 from tests.support.private_uses import FTKIT, INHERITED, USED, private_uses
 

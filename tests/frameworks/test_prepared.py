@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from ftkit.frameworks.prepared import Prepared
+from ftkit.preparation.prepared import Prepared
 
 
 def train(num_epochs: int, *, by_hand: bool = True, fails: tuple[int, ...] = (), state: Any = None) -> Any:

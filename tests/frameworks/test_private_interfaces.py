@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.private_uses import FTKIT, INHERITED, USED, private_uses
 
-ADAPTERS = ("accelerate", "data", "data/checks", "data/lanes", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "preparation", "lightning", "transformers")
 
 
 def definitions(source: str) -> Iterator[tuple[str, list[str]]]:
@@ -39,10 +39,10 @@ def missing(source: str, names: str) -> list[str]:
 
 
 NOT_OF_A_FRAMEWORK = {
-    "data/allocator.py": {"_replace"},
+    "data/samples/allocator.py": {"_replace"},
     "data/copying.py": {"_make"},
-    "data/checks/division.py": {"_replace"},
-    "data/prefetch.py": {"_exit"},
+    "data/discovery/division.py": {"_replace"},
+    "data/sources/prefetch.py": {"_exit"},
     "lightning/__init__.py": {"_reset_seed", "_stop"},
     "transformers/state.py": {"_dataset"},
     "transformers/trainer_inside.py": {"_getframe"},
@@ -52,7 +52,7 @@ NOT_OF_A_FRAMEWORK = {
 
 def test_each_private_name_is_used_only_in_its_dedicated_file_and_is_listed():
     """Otherwise the next test would not notice that a release has changed it."""
-    paths = [path for package in ADAPTERS for path in (FTKIT / package).glob("*.py")]
+    paths = [path for package in ADAPTERS for path in (FTKIT / package).rglob("*.py")]
     uses = {str(path.relative_to(FTKIT)): private_uses(path.read_text(encoding="utf-8")) for path in paths}
     assert all(uses[name] for name in USED)
     for name, found in uses.items():

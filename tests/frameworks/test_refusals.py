@@ -18,7 +18,7 @@ Trainer(torch.nn.Linear(1, 1), arguments, callbacks=[FtkitCallback()])
 """
 
 IN_A_GROUP = """
-from ftkit.runtime.exit_code import install_exit_code
+from ftkit.process.exit_code import install_exit_code
 install_exit_code()
 import torch.distributed as dist
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # this wraps the exception hook

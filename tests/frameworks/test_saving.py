@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from ftkit.frameworks.saving import folder_to_load, staged
+from ftkit.preparation.saving import folder_to_load, staged
 from tests.frameworks.crashes import Crash, crash_at
 
 NAMES = ("model", "optimizer", "extra/ema")

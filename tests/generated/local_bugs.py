@@ -5,7 +5,7 @@ GENERATED_BUG=no-sharded-state python scripts/generate.py --pairs --local
 
 from __future__ import annotations
 
-from ftkit.data.loader import DataLoader
+from ftkit.data.samples.loader import DataLoader
 from ftkit.local.checkpoints import InnerState
 from ftkit.local.rounds import FragmentRound
 from ftkit.local.script_state import ScriptState

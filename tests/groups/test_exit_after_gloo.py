@@ -15,7 +15,7 @@ import os, sys
 from pathlib import Path
 import torch.distributed as dist
 import ftkit.manager
-from ftkit.frameworks.group import gather_in_group
+from ftkit.preparation.group import gather_in_group
 
 dist.init_process_group("gloo", init_method="file://" + sys.argv[1], rank=int(sys.argv[2]), world_size=2)
 gather_in_group(b"warm")

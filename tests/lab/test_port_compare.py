@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from ftkit.config import Settings
 from ftkit.config.settings import FORCED
-from ftkit.lab.port import advice
-from ftkit.lab.port.compare import choose_early_fault, choose_fault, judge
-from ftkit.lab.port.findings import Gravity
-from ftkit.lab.port.records import (
+from ftkit.portcheck import advice
+from ftkit.portcheck.compare import choose_early_fault, choose_fault, judge
+from ftkit.portcheck.findings import Gravity
+from ftkit.portcheck.records import (
     COMPLETE,
     GRADIENTS,
     IN_SETUP,

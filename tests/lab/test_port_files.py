@@ -6,13 +6,13 @@ import textwrap
 
 import pytest
 
-from ftkit.lab.port import files
-from ftkit.lab.port.logs import OpenFiles
+from ftkit.portcheck import files
+from ftkit.portcheck.logs import OpenFiles
 
 HEAD = """
 import os, shutil, sys, tempfile
 from pathlib import Path
-from ftkit.lab.port import files
+from ftkit.portcheck import files
 folder = Path(sys.argv[1])
 sys.addaudithook(lambda event, args: files.audit(folder, event, args))
 """

@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ftkit.lab.port import stand_in
-from ftkit.lab.port.records import PLAN, RunKind, RunPlan
 from ftkit.launcher.guardian import kill, processes
+from ftkit.portcheck import stand_in
+from ftkit.portcheck.records import PLAN, RunKind, RunPlan
 from tests.conftest import wait_until
 
 LIBRARY = """

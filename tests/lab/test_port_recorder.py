@@ -6,8 +6,8 @@ import sys
 import pytest
 import torch
 
-from ftkit.lab.port.recorder import UpdateRecorder
-from ftkit.lab.port.records import RunKind, RunPlan
+from ftkit.portcheck.recorder import UpdateRecorder
+from ftkit.portcheck.records import RunKind, RunPlan
 
 
 def test_the_tokens_stand_for_the_batch_even_if_the_model_embeds_their_positions_first(tmp_path, monkeypatch):
@@ -26,8 +26,8 @@ def test_the_tokens_stand_for_the_batch_even_if_the_model_embeds_their_positions
 
 SETUP = """
 import pathlib, numpy as np, torch
-from ftkit.lab.port.recorder import UpdateRecorder
-from ftkit.lab.port.records import RunKind, RunPlan
+from ftkit.portcheck.recorder import UpdateRecorder
+from ftkit.portcheck.records import RunKind, RunPlan
 from ftkit.runtime.state.generators import find_generators
 
 weight = torch.nn.Parameter(torch.ones(1))
@@ -64,7 +64,7 @@ def test_ftkits_own_seeds_do_not_count_as_the_scripts(script, tmp_path):
 
 AVERAGES = """
 import torch
-from ftkit.lab.port.state import Averages
+from ftkit.portcheck.state import Averages
 
 weight, averages = torch.ones(2, 3), Averages()
 moved, copied, constant = torch.zeros(3, 2, 3).unbind()

@@ -4,7 +4,7 @@ import weakref
 
 from torch.optim.swa_utils import SWALR
 
-from ftkit.lab.port.variables import attributes_of
+from ftkit.portcheck.variables import attributes_of
 
 
 class Schedule(SWALR):

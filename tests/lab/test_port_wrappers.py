@@ -4,8 +4,8 @@ import sys
 
 import torch
 
-from ftkit.lab.port.recorder import UpdateRecorder
-from ftkit.lab.port.records import RunPlan
+from ftkit.portcheck.recorder import UpdateRecorder
+from ftkit.portcheck.records import RunPlan
 
 
 class Noisy:

@@ -5,10 +5,10 @@ import os
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.lab.port.records import RunPlan
-from ftkit.lab.port.runs import PortCheck
 from ftkit.launcher.gpus import visible_gpus
 from ftkit.launcher.spec import LaunchSpec, rank_environment
+from ftkit.portcheck.records import RunPlan
+from ftkit.portcheck.runs import PortCheck
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ import ftkit
 from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
 from ftkit.local.handover import RoundStage
-from ftkit.runtime.features.batch_check import SLOTS
+from ftkit.runtime.checks.batch_check import SLOTS
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.local.local_reference import Parts, train
 

@@ -12,7 +12,7 @@ from torch import nn
 
 import ftkit
 from ftkit.errors import FINAL_EXIT
-from ftkit.runtime.exit_code import unsaved_code
+from ftkit.process.exit_code import unsaved_code
 
 EVERY = 4
 

@@ -39,7 +39,7 @@ def shut_down():
 
 if __name__ == "__main__":
     import importlib, psutil
-    from ftkit.runtime.loader_workers import shield_workers
+    from ftkit.process.loader_workers import shield_workers
 
     shield_workers()
     multiprocessing.set_start_method(sys.argv[1], force=True)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.runtime.sigterm import install_sigterm
+from ftkit.process.sigterm import install_sigterm
 
 
 @pytest.fixture

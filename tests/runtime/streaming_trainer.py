@@ -21,7 +21,7 @@ import xxhash
 from torch import nn
 
 import ftkit
-from ftkit.runtime.features import restore_check
+from ftkit.runtime.checks import restore_check
 from transport import HTTPTransport
 
 SHAPE = (512, 320)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from ftkit.core.exits import Kind
-from ftkit.runtime.exit_code import exit_failure
+from ftkit.process.exit_code import exit_failure
 from tests.algorithms.hsdp_world import Place, World
 from tests.emulator.control import emulated
 

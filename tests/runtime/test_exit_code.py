@@ -13,7 +13,7 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 
 SCRIPT = """
 import atexit, sys
-from ftkit.runtime.exit_code import has_run_to_its_end, running_script
+from ftkit.process.exit_code import has_run_to_its_end, running_script
 
 atexit.register(lambda script: print(has_run_to_its_end(script)), running_script())
 if __name__ == "__main__":

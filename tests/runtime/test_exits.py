@@ -13,7 +13,7 @@ import pytest
 
 import ftkit
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.runtime.exit_code import failed_exit
+from ftkit.process.exit_code import failed_exit
 from tests.runtime.cluster import Cluster
 from tests.support.resuming import backward, build, stored, train
 

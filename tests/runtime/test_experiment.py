@@ -235,7 +235,7 @@ MOVES = """
 import os, sys
 os.makedirs("outputs", exist_ok=True)
 os.chdir("outputs")
-from ftkit.runtime.start_folder import start_folders
+from ftkit.process.start_folder import start_folders
 print(next((folder / "run.yaml").read_text() for folder in start_folders() if (folder / "run.yaml").exists()))
 """
 

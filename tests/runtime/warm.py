@@ -41,7 +41,7 @@ from pathlib import Path
 
 _FIRST_USE = ("cryptography.hazmat.primitives.ciphers.aead", "encodings.ascii", "encodings.idna")
 KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings", *_FIRST_USE)
-TORCH = ("numpy", "torch._dynamo", "torch.distributed.pipelining", "ftkit.preparation", *KEEPER)
+TORCH = ("numpy", "torch._dynamo", "torch.distributed.pipelining", "ftkit.preparation.prepare", *KEEPER)
 """Optimizers import `torch._dynamo`, and the first replicated model imports the pipeline schedules."""
 FRAMEWORKS = ("torchmetrics", "transformers.trainer", "lightning")
 """What most tests of the adapters need. Name these first, so that all their servers share these imports."""

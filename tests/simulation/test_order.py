@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from ftkit.data.checks import order_check
-from ftkit.data.checks.fingerprints import record
-from ftkit.data.checks.order_check import OrderCheck
+from ftkit.data.discovery import order_check
+from ftkit.data.discovery.fingerprints import record
+from ftkit.data.discovery.order_check import OrderCheck
 from ftkit.errors import JobMismatch
 from tests.simulation.world import Violation
 

@@ -7,9 +7,9 @@ DEDICATED = {
     "groups/torch_inside.py",
     "groups/torch_nccl.py",
     "lab/bench/host_syncs.py",
-    "lab/port/torch_inside.py",
+    "portcheck/torch_inside.py",
     "runtime/activity/loading.py",
-    "runtime/features/group_calls.py",
-    "runtime/loader_workers.py",
+    "runtime/checks/group_calls.py",
+    "process/loader_workers.py",
     "runtime/state/torch_inside.py",
 }

@@ -13,7 +13,7 @@ CALLBACKS = "lightning/pytorch/callbacks"
 LOOPS = "lightning/pytorch/loops"
 
 USED = {
-    "frameworks/torch_inside.py": {
+    "preparation/torch_inside.py": {
         "torch/amp/grad_scaler.py": "_device",
         "torch/nn/modules/module.py": "_buffers _modules _parameters",
         "torch/utils/_pytree.py": "_pytree tree_leaves(tree)",
@@ -35,11 +35,11 @@ USED = {
         "webdataset/pipeline.py": "nsamples pipeline repetitions",
         "webdataset/tariterators.py": "tar_file_expander(data,handler) tarfile_samples(src,handler)",
     },
-    "data/streaming_libraries.py": {
+    "data/sources/streaming_libraries.py": {
         "litdata/streaming/combined.py": "_global_rank _world_size",
         "streaming/base/dataset.py": "_parallel_rank_world",
     },
-    "data/accelerated.py": {
+    "data/sources/accelerated.py": {
         "accelerate/accelerator.py": "_is_accelerate_prepared _models _optimizers",
         "accelerate/data_loader.py": (
             "BatchSamplerShard DataLoaderStateMixin IterableDatasetShard SeedableRandomSampler "
@@ -47,7 +47,7 @@ USED = {
         ),
     },
     # This layer cannot import the Lightning adapter, but must look through the sampler that Lightning adds.
-    "data/sharding.py": {"lightning/fabric/utilities/distributed.py": "_sampler"},
+    "data/sources/sharding.py": {"lightning/fabric/utilities/distributed.py": "_sampler"},
     "lightning/lightning_inside.py": {
         f"{CALLBACKS}/model_checkpoint.py": (
             "_defer_save_until_validation _last_checkpoint_saved _last_global_step_saved _train_time_interval"
@@ -99,7 +99,7 @@ USED = {
         "lightning/pytorch/utilities/combined_loader.py": "_mode _spec tree_unflatten",
         "lightning/pytorch/utilities/exceptions.py": "_TunerExitException",
     },
-    "frameworks/metrics.py": {"torchmetrics/metric.py": "_computed _defaults _reductions _update_count"},
+    "preparation/metrics.py": {"torchmetrics/metric.py": "_computed _defaults _reductions _update_count"},
     "lightning/metrics.py": {
         "torchmetrics/metric.py": (
             "_computed _defaults _update_count __setattr__(name,value) "

@@ -15,7 +15,7 @@ SCRIPT = """
 import logging, logging.config, os, sys
 from ftkit.telemetry import audible
 
-root, early = logging.root, audible.ResultLogger("ftkit.data.checks.division")
+root, early = logging.root, audible.ResultLogger("ftkit.data.discovery.division")
 def errors_only():
     logging.basicConfig()
     root.handlers[0].setLevel(logging.ERROR)

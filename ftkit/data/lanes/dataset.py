@@ -10,7 +10,7 @@ from itertools import pairwise
 from torch.utils.data import IterableDataset, get_worker_info
 
 from ftkit.data.lanes import libraries
-from ftkit.data.streaming_libraries import undivide
+from ftkit.data.sources.streaming_libraries import undivide
 from ftkit.data.torch_inside import outside_of_worker
 from ftkit.errors import ConfigError
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from ftkit.data.lanes.archives import checked
 from ftkit.errors import ConfigError
-from ftkit.runtime.features.library_check import note_divided
+from ftkit.runtime.checks.library_check import note_divided
 
 _SPLITTERS = ("split_by_node", "single_node_only", "split_by_worker", "check_empty")
 """The stages of WebDataset that divide the archives or check that division. Lanes replace them."""

@@ -21,8 +21,8 @@ from ftkit.algorithms.torch_inside import stop_workers
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, LaneReader, Loaded
 from ftkit.data.lanes.table import LaneCursor, Owner, Point
-from ftkit.data.prefetch import WorkerInit
 from ftkit.data.randomness import Randomness, seeded_generator
+from ftkit.data.sources.prefetch import WorkerInit
 from ftkit.data.torch_inside import outside_of_worker
 from ftkit.errors import DataError, JobMismatch
 

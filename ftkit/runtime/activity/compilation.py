@@ -11,11 +11,11 @@ import time
 from contextlib import ExitStack, suppress
 
 from ftkit.core.rank import Rank
+from ftkit.process.changes import undo_later
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.feature import Feature, Numbers
-from ftkit.runtime.process_changes import undo_later
 from ftkit.telemetry.audible import ResultLogger
 
 logger = ResultLogger(__name__)

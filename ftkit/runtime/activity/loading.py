@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch.utils.data import dataloader
 
+from ftkit.process.changes import Patch
 from ftkit.runtime.activity.timer import StepTimer, Use
-from ftkit.runtime.process_changes import Patch
 
 _timers: dict[int, StepTimer] = {}
 """The timer of each training thread, by thread id."""

@@ -29,6 +29,7 @@ from ftkit.core.rank import Phase
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, Aborted, CheckpointError, ConfigError, FtkitError, GroupError
 from ftkit.keeper.messages import CheckpointReport, Renewal
 from ftkit.keeper.progress import StepPhase
+from ftkit.process.exit_code import note_final_save, unsaved_code
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.attempt import Directory, WriteResult
 from ftkit.runtime.checkpoints.claim import Claim, Owner
@@ -40,7 +41,6 @@ from ftkit.runtime.checkpoints.ownership import Ownership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.snapshots import Snapshots
-from ftkit.runtime.exit_code import note_final_save, unsaved_code
 from ftkit.runtime.feature import Feature, Numbers, SaveStatus
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums

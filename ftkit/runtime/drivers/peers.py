@@ -20,11 +20,11 @@ from ftkit.core.rank import FINISHED, GiveUpReason, Phase
 from ftkit.errors import Aborted, ConfigError, GroupError, HealError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
+from ftkit.process.exit_code import has_crashed
 from ftkit.runtime.activity.lateness import Lateness
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.quorum.connections import first_line

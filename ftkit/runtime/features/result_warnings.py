@@ -11,8 +11,8 @@ from functools import partial
 from ftkit.config import launch_pipe
 from ftkit.config.scrub import scrub
 from ftkit.keeper.status_pipe import StatusWriter
+from ftkit.process.changes import undo_later
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.process_changes import undo_later
 from ftkit.telemetry.audible import PREFIX, listeners
 
 _MOST_TEXTS = 20

@@ -18,7 +18,7 @@ from ftkit.runtime.step.writer import Writer
 
 
 class AdapterInterface(StepInterface):
-    """What `ftkit.frameworks` and the adapters need from the steps."""
+    """What `ftkit.preparation` and the adapters need from the steps."""
 
     def __init__(
         self,

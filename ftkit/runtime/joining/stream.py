@@ -45,8 +45,8 @@ from ftkit.core.heal_routes import forwarders, routes_of
 from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.errors import HealError
+from ftkit.process.changes import in_this_process
 from ftkit.runtime.feature import Feature, SaveStatus
-from ftkit.runtime.process_changes import in_this_process
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.moments import Moments, is_stock

@@ -25,8 +25,8 @@ from ftkit.errors import (
     StorageError,
 )
 from ftkit.keeper.progress import StepPhase
+from ftkit.process.exit_code import kind_of_own_exception
 from ftkit.runtime.activity.progress import ProgressReporter
-from ftkit.runtime.exit_code import kind_of_own_exception
 from ftkit.runtime.feature import Feature, Features, SaveStatus
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.locked_rank import LockedRank

@@ -4,8 +4,8 @@ All such searches use this module, and each decides only what it looks for:
 
 * `data/positions.py`: the streams and samplers of a loader;
 * `data/counters.py` and `data/randomness.py`: what determines their order;
-* `data/checks/undo.py`: what a trial reading of the data may change, so that it can be undone;
-* `frameworks/attributes.py` and the adapters that use it: the attributes that hooks change.
+* `data/discovery/undo.py`: what a trial reading of the data may change, so that it can be undone;
+* `preparation/attributes.py` and the adapters that use it: the attributes that hooks change.
 
 A search is a guess, so `report` logs its findings, and a script can end it by declaring an object's state in
 `Manager(state=...)`. A `state_dict` method alone declares nothing, because scripts often save only a part of

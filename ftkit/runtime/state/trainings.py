@@ -19,7 +19,7 @@ from ftkit.core.exits import Kind, kind_of_exception
 from ftkit.core.experiment import short_hash
 from ftkit.core.model import Run
 from ftkit.errors import FtkitError
-from ftkit.runtime.exit_code import stack
+from ftkit.process.exit_code import stack
 from ftkit.telemetry.audible import ResultLogger
 
 logger = ResultLogger(__name__)

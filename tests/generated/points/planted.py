@@ -17,8 +17,8 @@ from pathlib import Path
 from ftkit.core.iteration import Iteration
 from ftkit.core.rank import Rank
 from ftkit.core.script import Script
-from ftkit.data.cursor import Cursor
 from ftkit.data.feed import Feed
+from ftkit.data.samples.cursor import Cursor
 from ftkit.loop.driver import Loops
 from ftkit.loop.lost_calls import LostCalls
 from ftkit.runtime.quorum import locked_rank

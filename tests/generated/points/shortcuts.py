@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from ftkit.runtime import engine, private_names
+from ftkit.process import private_names
+from ftkit.runtime import engine
 from ftkit.runtime.state.generators import RandomGenerator
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import ftkit
-from ftkit.runtime.features.batch_check import BatchCheck
+from ftkit.runtime.checks.batch_check import BatchCheck
 from tests.algorithms.conftest import DEADLINE_S
 
 X = torch.randn(2, 500, 4, 3, generator=torch.Generator().manual_seed(0))

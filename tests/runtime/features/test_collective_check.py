@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed import all_reduce, is_initialized
 
 import ftkit
-from ftkit.runtime.features.group_calls import watch
+from ftkit.runtime.checks.group_calls import watch
 from tests.algorithms.conftest import replicas
 
 __all__ = ["replicas"]

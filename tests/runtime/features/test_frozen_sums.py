@@ -11,7 +11,7 @@ from torch import nn
 from ftkit.core.drift import digest_of
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import Rank
-from ftkit.runtime.features.frozen_sums import FrozenSums, _sum_slice
+from ftkit.runtime.checks.frozen_sums import FrozenSums, _sum_slice
 from ftkit.runtime.state import digest
 from ftkit.runtime.state.registry import StateRegistry
 

@@ -117,7 +117,7 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         "--healthy-after=0",  # The kills follow each other so closely that they look like a crash loop.
         "--no-same-host",  # The other systems send their state through sockets too.
         *(() if variant == "default" else FTKIT),
-        *([f"--standby={SHARED},ftkit.data.loader"] if has_standby else []),
+        *([f"--standby={SHARED},ftkit.data.samples.loader"] if has_standby else []),
     ]
 
     def replica(index: int, workload: Row) -> list[str]:

@@ -119,7 +119,7 @@ def _ftkit(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     return {
         "settings": own | settings,
         "coordinator": None,
-        "replica": _forks("ftkit.preparation", "ftkit.data.loader", *LATE_IMPORTS),
+        "replica": _forks("ftkit.preparation.prepare", "ftkit.data.samples.loader", *LATE_IMPORTS),
         "node": node,
         "forgets_s": 17.0 if is_tuned else 107.0,
         "notice_s": notice_s,

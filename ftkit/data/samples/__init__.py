@@ -1,0 +1,1 @@
+"""`ftkit.DataLoader`, which assigns single samples of a dataset, and not the batches of a user's loader."""

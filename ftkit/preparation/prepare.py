@@ -1,0 +1,363 @@
+"""Prepare the objects of a plain torch script with the code that prepares those of Fabric and Accelerate."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from ftkit.algorithms.amp import GradScaler
+from ftkit.algorithms.ddp import DistributedDataParallel
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.counting import was_enumerated
+from ftkit.data.positions import parts_of
+from ftkit.data.proxy import length_of
+from ftkit.data.samples.loader import DataLoader
+from ftkit.data.sources.indexed import has_order
+from ftkit.data.sources.sharding import sharder_of
+from ftkit.errors import ConfigError
+from ftkit.loop.small_state import is_scheduler
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
+from ftkit.preparation.metrics import SharedMetric, metrics_in
+from ftkit.preparation.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
+from ftkit.telemetry.audible import AboutResult, ResultLogger
+
+logger = ResultLogger(__name__)
+
+_OWN_LOOP = AboutResult(
+    "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "
+    "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
+)
+_OPEN_STEP = AboutResult(
+    "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
+    "len(loader) batches in it. If the script is meant to step after the last batch, test "
+    "`loader.is_at_end` instead of `i + 1 == len(loader)`"
+)
+_UNREPEATABLE_STEP = (
+    "the data loop has ended between two micro-batches of a step. If a replica is lost in such a step, ftkit "
+    "cannot repeat it in this epoch, so its batches move to the next epoch or are skipped. To avoid that, "
+    "also step inside the loop if `loader.is_at_end` (docs/loops.md#accumulation-at-the-end-of-an-epoch)"
+)
+_LATE_OPTIMIZER = (
+    "an optimizer is prepared too late: this replica has already joined the job. Prepare it before the "
+    "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
+    "optimizer.state.clear() instead of creating a new one"
+)
+_OWN_METRIC = AboutResult(
+    "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
+    "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
+)
+_HOLDER = (
+    "ftkit.prepare cannot take a {holder}, but that object holds {kind}. Prepare that part with "
+    "`holder.{name} = ftkit.prepare(manager, holder.{name})`. If the {holder} has further state, also pass "
+    "it as Manager(state=...)"
+)
+_OLD_LENGTH = AboutResult(
+    "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
+    "epoch; prepare the loader first, and then build the scheduler from its length"
+)
+
+_PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.WeakKeyDictionary()
+"""The objects of each manager. The manager's hooks keep them alive."""
+
+
+def prepare(
+    manager: Manager, *objects: Any, tensor_parallel: int = 1, divided: bool | None = None, **ddp_options: Any
+) -> Any:
+    """Make the objects of a training script fault tolerant, and return them in the same order.
+
+    A joining replica receives the state of all objects. Call this before the first step::
+
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
+        for epoch in manager.epochs(10):
+            for batch in loader:
+                ...
+
+    **Models and optimizers.** A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or
+    frozen. An optimizer is wrapped in `ftkit.Optimizer`. A `GradScaler` is replaced with ftkit's, even if it
+    is inside another object, such as timm's `NativeScaler`. The script keeps stepping its schedulers itself.
+    A prepared torchmetrics metric combines the values of all ranks in each update, so all ranks must update
+    it together.
+
+    **Loaders.** A prepared loader yields this rank's batches, and continues at the job's position in the
+    data. If a step fails, the loader yields that step's batch again. Under `torch.no_grad()`, every rank gets
+    all batches, and no step begins. You may also prepare a new loader within `manager.epochs`, which then
+    serves for that epoch only.
+
+    With a `DistributedSampler`, the ranks get the same batches as under DDP. Without one, the ranks take the
+    loader's batches in turn, in the order that the first rank's sampler gives. If the loader reads a stream
+    (an `IterableDataset`), each rank reads all of it, and keeps only its own batches.
+
+    At the end of the data, there may be no batch left for a rank. That rank runs a copy of another batch.
+    Without a planned batch, the copy's gradient gets a weight of zero.
+
+    **Data that the script has already divided.** A script may give each rank its own share of the data, for
+    example by slicing the dataset. Each rank then gets all batches of its own loader, as under DDP. Such a
+    job must be one replica group.
+
+    * To find out whether the data is divided, the ranks of a group compare a few batches. All of them must
+      therefore call `prepare` together. The comparison draws up to 131,072 indices from the sampler, up to
+      three times. Pass `divided` to skip it.
+    * A loader that is prepared within an epoch is compared only at its first training batch. If its data is
+      divided and the script reads `len(loader)` before that, pass `divided=True`.
+    * The shares may have different lengths. An epoch lasts as long as the longest share, and the other ranks
+      add no gradient in its last steps.
+    * A resume restores the order of each rank's share. If the number of ranks has changed, ftkit warns, and
+      continues at the same fraction of the epoch.
+
+    Most scripts need none of the remaining rules.
+
+    **Epochs and order.**
+
+    * Outside of `manager.epochs`, ftkit calls the sampler's `set_epoch` itself, with the job's epoch. The
+      script's first call of `set_epoch` only sets the number of the first epoch, and its later calls have no
+      effect.
+    * A custom sampler or a stream may have no `set_epoch`. A joining replica then iterates over it once for
+      each epoch that it has missed, so that it reaches the same order as its peers.
+    * If a sampler draws from a global random generator, a joining replica takes that generator's state from a
+      peer.
+    * `next(iter(loader))` before the loop does not move the position in the data, but it joins the job. To
+      look at a batch inside the loop, or before the model is prepared, make that call under
+      `torch.no_grad()`.
+    * `len(loader)` usually counts this rank's batches. Under `torch.no_grad()`, it counts all batches if the
+      script has evaluated on that loader in this epoch. It also does so if training has begun, and the script
+      has never trained on that loader.
+
+    **Less common samplers.**
+
+    * A sampler may be endless. If it has a `__len__`, a joining replica replays only its indices, and loads
+      no old samples. Without a `__len__`, it is treated as a stream.
+    * If a subclass of `DistributedSampler` has its own `__iter__`, ftkit runs that method once for each
+      planned rank.
+    * Such a subclass may fix its sizes in its constructor, as many bucket samplers do. If you have created it
+      with `num_replicas=1`, ftkit cannot reproduce DDP's batches. It warns, and gives the sampler's own
+      batches to the ranks in turn. If the sampler reads `self.rank` in `__iter__`, pass
+      `num_replicas=manager.planned_world_size, rank=0` to get DDP's batches.
+
+    **Less common loaders.**
+
+    * If you override the loader's `__iter__`, it must yield one batch for each batch of the sampler. Batches
+      arrive in order even with `in_order=False`.
+    * A wrapper that prefetches batches is treated as a stream. With several replicas, the
+      `DistributedSampler` inside it needs `num_replicas=1, rank=0`.
+    * A script that discards its first batch looks to ftkit like a prefetching wrapper that was not prepared,
+      which is an error. To avoid that error, use `manager.epochs` and a loader with a length. ftkit then only
+      warns about such a wrapper, until the data ends.
+    * A Python generator can be read only once, so the ranks cannot compare its batches in advance. They all
+      read it with the first rank's global random states. If their first batches have no sample in common, the
+      data counts as divided. With `divided=True`, each rank keeps its own random states.
+    * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position, so you may save
+      it in your own checkpoints. Leave other streams and samplers out of those. If you pass `generator=`,
+      that loader may shuffle differently than under DDP, because ftkit draws the workers' seed first.
+    * If a stream without `ftkit.Lanes` has changed since the checkpoint, a resume warns. If several replicas
+      had read the same first epoch from it, the change cannot be due to chance, so ftkit refuses the stream.
+
+    **Steps with several batches or updates.**
+
+    * With gradient accumulation or several loaders, the copied batch at the end of the data can share a step
+      with real batches. Its gradient then counts, as the padding of a `DistributedSampler` does under DDP.
+      With `ftkit.Lanes`, that happens only if the script draws the copy in advance, or together with another
+      loader's batch.
+    * If several optimizers take turns on one batch, as in a GAN, the copied batch counts in all updates but
+      the first. If a replica dies between two such updates, the survivors undo the iteration and repeat it.
+
+    Args:
+        manager: the manager of this replica.
+        objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
+            batches. An argument that is None is returned unchanged. A single object is returned by itself,
+            and not in a tuple.
+        tensor_parallel: the number of consecutive ranks of a group that read the same batches.
+        divided: whether the script has already divided these loaders among the ranks of the group. By
+            default, ftkit finds that out by comparing the ranks' batches, and asks for this argument if it
+            cannot tell.
+        ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
+
+    Raises:
+        ConfigError: an object is of another kind, or a model is wrapped in torch's DDP.
+    """
+    if not isinstance(manager, Manager):
+        raise ConfigError(f"ftkit.prepare takes the manager first, but got {type(manager).__name__}")
+    if ddp_options and not any(isinstance(item, nn.Module) for item in objects):
+        raise ConfigError(f"the options {sorted(ddp_options)} are for a model, but no model was passed")
+    if not isinstance(divided, bool | None):
+        raise ConfigError(f"divided must be True, False or None, but is {divided!r}")
+    prepared = _PREPARED[manager]() if manager in _PREPARED else None
+    if prepared is None:
+        prepared = _Plain(manager)
+        _PREPARED[manager] = weakref.ref(prepared)
+        adapter_interface(manager).on_quorum(lambda: _check_metrics(manager))
+    prepared.tensor_parallel = tensor_parallel
+    found = [_prepare_one(prepared, item, ddp_options, divided) for item in objects]
+    if divided is not None and not any(
+        isinstance(item, _Loader) and item is not given for item, given in zip(found, objects, strict=True)
+    ):
+        raise ConfigError("the option `divided` is for a loader, but no unprepared loader was passed")
+    for before, loader in zip(objects, found, strict=True):
+        if isinstance(loader, _Loader) and any(map(is_scheduler, objects)):
+            _check_lengths(filter(is_scheduler, objects), length_of(before), length_of(loader))
+    return found[0] if len(found) == 1 else tuple(found)
+
+
+def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], divided: bool | None) -> Any:
+    manager = prepared.manager
+    if isinstance(item, GradScaler):
+        prepared.parts.append(item)
+    if isinstance(item, _Loader | DataLoader | GradScaler | None):
+        return item
+    if metrics := metrics_in(item):
+        for metric in metrics:
+            shared = SharedMetric(manager, metric)
+            _register(prepared, "metric", shared)
+            loops_of(manager).small.add(shared)
+        return item
+    if isinstance(item, nn.Module):
+        _register(prepared, "model", item.module if isinstance(item, DistributedDataParallel) else item)
+        return _wrap_model(manager, item, ddp_options)
+    if isinstance(item, torch.optim.Optimizer):
+        _register(prepared, "optimizer", item.optimizer if isinstance(item, Optimizer) else item)
+        return item if isinstance(item, Optimizer) else Optimizer(manager, item)
+    if isinstance(item, torch.amp.GradScaler):
+        return prepared.scaler(item)
+    if is_scheduler(item):
+        _register(prepared, "scheduler", item)
+        loops_of(manager).note_scheduler()
+        return item
+    if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
+        size = getattr(sharder_of(item), "num_replicas", 0)
+        ranks = manager.settings.group_world_size
+        if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
+            adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size))
+        _check_wrapped(
+            item, ranks // prepared.tensor_parallel if divided is None else 1, is_whole=bool(divided)
+        )
+        return prepared.loader(item, _Loader, divided=divided)
+    return _prepare_holder(prepared, item)
+
+
+def _prepare_holder(prepared: Prepared, item: Any) -> Any:
+    """Replace the gradient scaler within an object without other state, or say what to prepare instead."""
+    attributes = getattr(item, "__dict__", {})
+    for name, part in attributes.items():
+        if isinstance(part, torch.optim.Optimizer):
+            raise ConfigError(_HOLDER.format(holder=type(item).__name__, kind="an optimizer", name=name))
+    scalers = {name: part for name, part in attributes.items() if isinstance(part, torch.amp.GradScaler)}
+    for name, scaler in scalers.items():
+        saved = item.state_dict() if hasattr(item, "state_dict") else None
+        if len(scalers) > 1 or saved != scaler.state_dict():
+            raise ConfigError(_HOLDER.format(holder=type(item).__name__, kind="a GradScaler", name=name))
+        setattr(item, name, _prepare_one(prepared, scaler, {}, None))
+        return item
+    raise ConfigError(
+        "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
+        f"{type(item).__name__}; pass other objects and plain dicts as Manager(state=...)"
+    )
+
+
+def _check_sampler(manager: Manager, size: int) -> None:
+    """Refuse a sampler for fewer ranks than the group has, unless each rank holds a copy of the model."""
+    if holds_shards(manager):
+        raise ConfigError(
+            f"the DistributedSampler has num_replicas={size}, but this replica group has "
+            f"{manager.settings.group_world_size} ranks; if several ranks read the same batches, pass their "
+            "number as tensor_parallel, and otherwise omit num_replicas and rank"
+        )
+
+
+def _check_metrics(manager: Manager) -> None:
+    """Warn of a torchmetrics metric that is in `state` instead of being prepared."""
+    for item in adapter_interface(manager).objects().values():
+        if any(metric.update.__module__ != SharedMetric.__module__ for metric in metrics_in(item)):
+            loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
+
+
+def _check_wrapped(wrapper: Any, ranks: int, *, is_whole: bool) -> None:
+    """Refuse a wrapper whose loader is divided already, unless that gives each of `ranks` its share."""
+    for inner in parts_of(wrapper)[has_order(wrapper) :]:
+        if isinstance(inner, _Loader):
+            raise ConfigError(f"{type(wrapper).__name__} wraps a prepared loader; prepare only the wrapper")
+        if getattr(sharder_of(inner), "num_replicas", 1) not in (1, ranks) and not is_whole:
+            raise ConfigError(
+                f"ftkit divides the batches of {type(wrapper).__name__} among the ranks, so its loader must "
+                "read all data; pass num_replicas=1 and rank=0 to the DistributedSampler"
+            )
+
+
+def _register(prepared: Prepared, kind: str, item: Any) -> None:
+    """Add an object to the replicated state under the first free name, unless it is there already."""
+    known = adapter_interface(prepared.manager).objects()
+    prepared.parts.append(item)
+    if not any(item is other for other in known.values()):
+        if kind == "optimizer" and adapter_interface(prepared.manager).joined:
+            raise ConfigError(_LATE_OPTIMIZER)
+        names = (f"{kind}{number or ''}" for number in itertools.count())
+        prepared.manager.register_state({next(name for name in names if name not in known): item})
+
+
+def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any]) -> nn.Module:
+    trained = [p for p in model.parameters() if p.requires_grad]
+    if not trained or any(
+        replica.parameters >= set(trained) for replica in passes_of(manager).current_replicas()
+    ):
+        return model
+    if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in model.modules()):
+        raise ConfigError(
+            "the model is wrapped in torch's DistributedDataParallel; remove that wrapper, and pass its "
+            "options to ftkit.prepare"
+        )
+    if is_sharded(model):
+        raise ConfigError("the model is sharded; call ftkit.replicate(manager, model) before ftkit.prepare")
+    if manager.settings.replicated_ranks is None:
+        adapter_interface(manager).replicate_ranks()
+    return DistributedDataParallel(manager, model, **ddp_options)
+
+
+def _check_lengths(schedulers: Iterable[Any], before: int | None, after: int | None) -> None:
+    """Warn if a schedule seems to be computed from the loader's length for one replica group."""
+    if before and after and before != after:
+        for scheduler in schedulers:
+            arguments = dict(vars(scheduler))
+            for function in arguments.get("lr_lambdas", ()):
+                arguments |= getattr(function, "keywords", {})
+            for name in ("T_max", "total_steps", "total_iters", "num_training_steps", "t_initial"):
+                if isinstance(value := arguments.get(name), int) and before and value % before == 0 < value:
+                    logger.warning(_OLD_LENGTH, name, value, before, after)
+
+
+class _Plain(Prepared):
+    """The prepared objects of a script without a framework."""
+
+    def is_training(self) -> bool:
+        """Return whether gradients are enabled. A script may call `model.train()` inside its data loop."""
+        return torch.is_grad_enabled()
+
+
+class _Loader(PreparedLoader):
+    """The loader that `prepare` returns."""
+
+    _is_plain = True
+    _was_read = False
+    _spans_epochs = False
+    """Whether the script has left a step open after an epoch of the usual length, as it would under DDP."""
+
+    def __iter__(self) -> Iterator[Any]:
+        manager = self._prepared.manager
+        runtime = adapter_interface(manager)
+        loops = loops_of(manager)
+        trains = self._prepared.is_training()
+        if trains and self._was_read and not loops.script.is_running:
+            loops.warn(_OWN_LOOP)
+        before = self._num_yielded
+        yield from super().__iter__()
+        self._was_read |= trains and runtime.committed
+        if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
+            count = self._batches.index + 1 if was_enumerated() else self._num_yielded - before
+            self._spans_epochs |= length_of(self) in (count, None)
+            if manager.planned_replicas() > 1:
+                loops.warn(_UNREPEATABLE_STEP)
+            elif not self._spans_epochs:
+                loops.warn(_OPEN_STEP)
