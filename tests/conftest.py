@@ -127,6 +127,15 @@ def _exit_code() -> Iterator[None]:
 
 
 @pytest.fixture
+def changed_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the starts of one job differ in their commands, for example because one gets a fault's flag.
+
+    Use it only for such a test, because it also hides a false refusal.
+    """
+    monkeypatch.setenv("FTKIT_ACCEPT_CHANGES", "1")
+
+
+@pytest.fixture
 def fork_server() -> Iterator[None]:
     """Fork the Python processes that the test starts from a server that has imported torch."""
     with warm.forking():

@@ -148,6 +148,7 @@ print(json.dumps({"done": True, "seen": seen, "own": own, "first": first}))
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("changed_command")
 def test_shares_and_the_state_of_each_rank_resume_with_other_numbers_of_ranks(cluster, etcd_url, tmp_path):
     job = cluster(etcd_url, expected_replicas=1, checkpoint_dir=tmp_path / "saved")
     job.train_with(RESIZED)

@@ -166,6 +166,7 @@ IN_CHECK = ("plain-sharded", "lightning", "trainer")
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=() if case in IN_CHECK else pytest.mark.extended) for case in CASES]
 )
+@pytest.mark.usefixtures("changed_command")
 def test_each_sample_is_trained_once_per_epoch_through_a_death_and_a_join(cluster, etcd_url, tmp_path, case):
     ranks, kind, *words = CASES[case]
     scripts.lanes.write_files(tmp_path, kind, lanes_script.SIZES)
@@ -188,6 +189,7 @@ def test_each_sample_is_trained_once_per_epoch_through_a_death_and_a_join(cluste
 @pytest.mark.parametrize(
     ("framework", "kind", "before", "after"), [("transformers", "parquet", 2, 3), ("lightning", "tar", 3, 2)]
 )
+@pytest.mark.usefixtures("changed_command")
 def test_accumulated_steps_train_each_sample_once_through_a_total_loss_and_another_size(
     cluster, etcd_url, tmp_path, framework, kind, before, after
 ):

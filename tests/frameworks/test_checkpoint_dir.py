@@ -89,6 +89,7 @@ def samples(groups: list[Group], until: int = 10**6) -> list[int]:
         *(pytest.param(name, marks=pytest.mark.extended) for name in ("fabric", "accelerate")),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one(job: Script) -> None:
     """The framework's own checkpoints are written too. They are older than ftkit's, or of the same step."""
     _, expected = job.finish(2, checkpoint_dir="")
@@ -117,6 +118,7 @@ def test_a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one(job: S
 
 @each_framework
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_resumes_with_another_number_of_replicas_and_uses_each_sample_once(job: Script) -> None:
     """The Trainer counts steps instead of epochs, so its last pass over the data is incomplete."""
     killed = job.kill(5, "--epochs", 2, saved=3, checkpoint_every=3)
@@ -130,6 +132,7 @@ def test_a_job_resumes_with_another_number_of_replicas_and_uses_each_sample_once
 
 @each_framework
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_the_frameworks_own_checkpoint_wins_if_it_is_newer(job: Script) -> None:
     """Lightning saves before it steps a plateau scheduler, so the script uses none here."""
     plain = ("--plateau", 0)
@@ -152,6 +155,7 @@ def test_a_job_that_has_stopped_early_stays_finished(job: Script) -> None:
 
 @each_framework
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_finished_job_trains_on_with_more_epochs(job: Script) -> None:
     first, _ = job.finish(1, "--epochs", 1)
     longer, result = job.finish(1, "--epochs", 2)
@@ -162,6 +166,7 @@ def test_a_finished_job_trains_on_with_more_epochs(job: Script) -> None:
 
 @pytest.mark.parametrize("framework", ["lightning", "fabric"])
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_sharded_job_resumes_and_is_exported(job: Script) -> None:
 
     words = ("--shard", "--epochs", 2)
@@ -176,6 +181,7 @@ def test_a_sharded_job_resumes_and_is_exported(job: Script) -> None:
 
 @pytest.mark.parametrize(("framework", "ranks"), [("lightning", 0), ("lightning", 2), ("trainer", 0)])
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_replicas_that_are_killed_in_a_validation_repeat_it_together(job: Script, ranks: int) -> None:
     """The repeated validation runs collectives, and is followed by the framework's own checkpoint."""
     words = ("--epochs", 3, "--eval-batch", 1, *["--shard"] * bool(ranks))

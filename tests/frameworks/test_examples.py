@@ -27,6 +27,7 @@ PATIENCE_S = 180.0
     ],
 )
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_is_lost_and_comes_back(
     cluster: Callable[..., Cluster],
     etcd_url: str,
@@ -63,6 +64,7 @@ def test_the_port_of_the_ddp_script_adds_or_changes_at_most_eight_lines() -> Non
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("changed_command")
 def test_the_port_gives_the_weights_of_ddp_without_a_fault_after_a_kill_and_after_a_total_loss(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,7 @@ IN_CHECK = [("accelerate", SHARDED, 1), ("lightning", SHARDED, 1)]
     [pytest.param(case, marks=() if case in IN_CHECK else pytest.mark.extended) for case in CASES],
     ids=lambda case: f"{case[0]}-{case[1].lower() or 'copies'}-{case[2]}",
 )
+@pytest.mark.usefixtures("changed_command")
 def test_two_groups_of_two_ranks_survive_a_death_and_resume_their_own_checkpoint(
     cluster, etcd_url, tmp_path, case
 ):

@@ -41,6 +41,7 @@ def finish(job: Cluster, groups: list[Group]) -> int:
         pytest.param("distributed", 2, marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_dies_in_a_validation_and_rejoins(cluster, etcd_url: str, data: str, ranks: int) -> None:
     """Every process has its own seed, so the replicas must agree on the order of a shuffled loader."""
     job = begin(cluster, etcd_url)

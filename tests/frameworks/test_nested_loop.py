@@ -45,6 +45,7 @@ def commits(group):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_rejoins_within_a_round_and_none_commits_after_the_end(cluster, etcd_url):
     job = cluster(etcd_url, min_replicas=2, run_id="steady")
     job.train_with(f"EXAMPLE = {str(NESTED)!r}{SCRIPT}")
@@ -66,6 +67,7 @@ def test_a_replica_rejoins_within_a_round_and_none_commits_after_the_end(cluster
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("changed_command")
 def test_a_round_with_many_updates_is_repeated_as_a_whole(cluster, etcd_url, tmp_path):
     long_rounds = tmp_path / "grpo.py"  # More updates follow the kill than may fail in a row.
     long_rounds.write_text(EXAMPLE.read_text().replace("UPDATES = 10, 4", "UPDATES = 4, 40"))

@@ -20,6 +20,7 @@ PATIENCE_S = 120.0
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("framework", ["fabric", "accelerate"])
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, framework: str
 ) -> None:
@@ -49,6 +50,7 @@ def test_killed_replicas_end_with_the_result_of_one_process(
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("framework", ["fabric", "accelerate"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_peer_saves_when_the_writer_dies_in_the_last_evaluation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, framework: str
 ) -> None:
@@ -66,6 +68,7 @@ def test_a_peer_saves_when_the_writer_dies_in_the_last_evaluation(
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_fabric_shards_a_model_over_each_group(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:

@@ -16,6 +16,7 @@ from tests.support.rehearsing import SCRIPT, rehearse_and_join
     "loop",
     ["lightning", "fabric", "accelerate", "hugging_face", pytest.param("manual", marks=pytest.mark.extended)],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_the_job_trains_on_during_a_slow_first_step(
     cluster: Callable[..., Cluster], etcd_url: str, loop: str
 ) -> None:

@@ -47,6 +47,7 @@ def own_lines(group):
 
 
 @pytest.mark.parametrize("kind", ["accelerate", "plain", "lightning"])
+@pytest.mark.usefixtures("changed_command")
 def test_the_writers_of_a_job_continue_one_run(cluster, etcd_url, tmp_path, packages, monkeypatch, kind):
     """The writer dies and returns, and then all replicas are lost. Only the first writer sets the run up."""
     monkeypatch.setenv("PYTHONPATH", packages, prepend=os.pathsep)

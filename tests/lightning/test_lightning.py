@@ -19,6 +19,7 @@ PATIENCE_S = 180.0
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -52,6 +53,7 @@ def test_killed_replicas_end_with_the_result_of_one_process(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("changed_command")
 def test_a_restarted_replica_starts_in_the_epoch_of_its_peers(
     cluster: Callable[..., Cluster], etcd_url: str
 ) -> None:
@@ -70,6 +72,7 @@ def test_a_restarted_replica_starts_in_the_epoch_of_its_peers(
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [pytest.param("SIGSTOP", marks=pytest.mark.extended), "SIGKILL"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_peer_takes_over_when_the_writer_fails_during_validation(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, number: str
 ) -> None:
@@ -97,6 +100,7 @@ def test_a_peer_takes_over_when_the_writer_fails_during_validation(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("changed_command")
 def test_a_peer_writes_the_checkpoint_whose_writer_dies_during_the_save(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -113,6 +117,7 @@ def test_a_peer_writes_the_checkpoint_whose_writer_dies_during_the_save(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_suspended_until_the_end_writes_no_checkpoint(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -133,6 +138,7 @@ def test_a_replica_suspended_until_the_end_writes_no_checkpoint(
 @pytest.mark.timeout(400)  # nine processes load Lightning
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_sharded_groups_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, device: str
 ) -> None:

@@ -150,6 +150,7 @@ def test_a_writer_that_is_asked_to_leave_at_the_end_loses_no_result(job, place, 
     assert restart(job).process.returncode == 0
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_writer_that_leaves_before_its_own_count_ends_does_not_let_an_unsaved_job_finish(job):
     """The peer may end before it hears of the leave. If it does not save, the restart must train."""
     job.env["COUNTS_STEPS"] = "1"

@@ -33,6 +33,7 @@ def local(cluster: Make) -> Make:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local: Make) -> None:
     """A dead replica's unsent samples are reassigned, and no survivor's work is repeated.
 

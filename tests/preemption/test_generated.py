@@ -64,6 +64,7 @@ IN_EACH_CHECK = (0, 5, 10)
         pytest.param(Case(moment="validation", layout="sharded"), id="shards", marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_a_preempted_job_continues_where_it_was(tmp_path: Path, etcd_url: str, job: str, case: Case) -> None:
     hosts = Hosts(Cluster(tmp_path, etcd_url, job), etcd_url, case)
     everyone = hosts.cluster.groups

@@ -149,6 +149,7 @@ def test_one_stalled_checkpoint_is_a_fault_but_two_in_a_row_cause_the_warning(
     assert ("does not fit" in errors) == (stalled == 2)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_periodic_checkpoint_that_is_running_at_the_notice_is_committed(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:

@@ -34,6 +34,7 @@ assert all(weight.eq(2).all() for weight in net.parameters()), "each head has ha
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_head_that_only_one_replica_has_run_has_one_effect(tmp_path, etcd_url, job):
     hosts = Hosts(Cluster(tmp_path, etcd_url, job), etcd_url, Case())
     hosts.cluster.train_with(SCRIPT)

@@ -100,7 +100,6 @@ class Cluster:
         self.trainer = TRAINER
         self.env = {"FTKIT_ETCD": etcd, "FTKIT_JOB": job}
         self.env["FTKIT_REHEARSE"] = "1"  # By default, a joiner's stages would depend on the machine's load.
-        self.env["FTKIT_ACCEPT_CHANGES"] = "1"  # Each start gets its faults and its length as arguments.
         self.env |= {f"FTKIT_{k.upper()}": str(v) for k, v in settings.items()}
         self.groups: list[Group] = []
         self.orders = Orders(folder)

@@ -210,6 +210,7 @@ def test_failures_do_not_change_the_trained_weights(cluster: MakeCluster, etcd_u
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_held_gil_does_not_lose_the_lease(cluster: MakeCluster, etcd_url: str) -> None:
     """The keeper is a separate process, so the lease stays alive and peers wait for the slow step."""
     c = cluster(etcd_url, lease_ttl=2, expected_replicas=3)
@@ -259,6 +260,7 @@ def _another_keeper(group: Group, old: int) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_an_update_that_fails_half_way_heals_from_the_others(cluster: MakeCluster, etcd_url: str) -> None:
     """I5: a partly applied update is invalid, so the replica loads its peers' state before it votes."""
     c = cluster(etcd_url, expected_replicas=3)
@@ -272,6 +274,7 @@ def test_an_update_that_fails_half_way_heals_from_the_others(cluster: MakeCluste
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_member_that_always_fails_is_named_and_leaves(cluster: MakeCluster, etcd_url: str) -> None:
     """The other replicas continue without it."""
     c = cluster(etcd_url, max_retries=3)

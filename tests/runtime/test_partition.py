@@ -119,6 +119,7 @@ def test_a_failed_network_between_replicas_is_noticed_long_before_the_timeout(
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_member_that_holds_the_gil_for_long_is_not_taken_for_unreachable(
     cluster: MakeCluster, machines: Machines, tmp_path: Path
 ) -> None:
@@ -176,6 +177,7 @@ def test_a_vote_that_reached_only_one_member_is_not_trusted_when_it_returns(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_quorum_goes_on_while_only_new_connections_fail(
     cluster: MakeCluster, machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,6 +82,7 @@ runpy.run_path({str(TRAINER)!r}, run_name="__main__")
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_the_ranks_of_a_group_abandon_a_step_together(cluster: MakeCluster, etcd_url: str) -> None:
     """A quorum may form after the salvage deadline has passed on one rank, but not on the other.
 

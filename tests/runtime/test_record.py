@@ -49,6 +49,7 @@ def deaths(found: dict) -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_the_record_survives_a_total_loss_and_a_wiped_etcd(cluster, own_etcd, job, tmp_path, capsys):
     saved = tmp_path / "saved"
     c = cluster(own_etcd.url, expected_replicas=2, checkpoint_dir=saved, checkpoint_every=5, stats_interval=1)

@@ -37,6 +37,7 @@ def test_a_name_in_use_is_refused_with_host_and_pid(cluster: MakeCluster, etcd_u
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_another_model_is_refused_with_the_first_difference(cluster: MakeCluster, etcd_url: str) -> None:
     c = cluster(etcd_url)
     groups = c.start_all(2)
@@ -49,6 +50,7 @@ def test_another_model_is_refused_with_the_first_difference(cluster: MakeCluster
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_sends_gradients_differently_is_refused(cluster: MakeCluster, etcd_url: str) -> None:
     """Otherwise every step would fail on every replica without an explanation."""
     c = cluster(etcd_url)
@@ -60,6 +62,7 @@ def test_a_replica_that_sends_gradients_differently_is_refused(cluster: MakeClus
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_cannot_load_the_received_state_exits_at_once(
     cluster: MakeCluster, etcd_url: str
 ) -> None:

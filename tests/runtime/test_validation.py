@@ -121,6 +121,7 @@ def test_a_swap_of_one_row_of_one_of_many_layers_is_not_saved(
     ("kind", "validating"),
     [("hsdp", "trainer"), pytest.param("plain", "trainer-0", marks=pytest.mark.extended)],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_replicas_that_are_killed_in_a_validation_resume_exactly(
     cluster: Callable[..., Cluster], etcd_url: str, kind: str, validating: str
 ) -> None:

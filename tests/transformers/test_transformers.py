@@ -17,6 +17,7 @@ PATIENCE_S = 180.0
 
 @pytest.mark.extended
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("changed_command")
 def test_replicas_that_die_and_rejoin_match_a_single_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -50,6 +51,7 @@ def test_replicas_that_die_and_rejoin_match_a_single_process(
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.usefixtures("changed_command")
 def test_a_suspended_replica_continues_in_a_later_epoch_and_becomes_the_writer(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:
@@ -73,6 +75,7 @@ def test_a_suspended_replica_continues_in_a_later_epoch_and_becomes_the_writer(
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_grpo_continues_with_one_replica_and_heals_one_whose_checkpoint_is_unreadable(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:

@@ -45,6 +45,7 @@ def train_sharded(run, ranks, *args, **settings):
 
 
 @pytest.mark.parametrize("outer", ["default", pytest.param("given", marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_sharded_local_training_resumes_with_another_number_of_ranks(run, outer):
     expected, _ = train_sharded(run, 1, "--outer", outer, "--steps", 12, checkpoint_dir="")
     train_sharded(run, 2, "--outer", outer, "--steps", 6)

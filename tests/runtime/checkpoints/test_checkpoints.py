@@ -19,6 +19,7 @@ KINDS = ["plain", "hsdp", "diloco", *RARE]
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.usefixtures("changed_command")
 def test_killing_everything_and_resuming_equals_an_undisturbed_run(run: Job, kind: str) -> None:
     """The job resumes with an empty etcd and other numbers of replicas and ranks."""
     plain = run.start(
@@ -131,6 +132,7 @@ def test_a_job_below_min_replicas_saves_before_it_waits(run: Job, kind: str, num
     assert not resumed_at(replacement)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Job) -> None:
     """Its directory cannot be read at all, so any attempt to resume would be an error."""
     groups = run.start(2, *ENDLESS)
@@ -146,6 +148,7 @@ def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Jo
     assert "cannot be read. This replica can join a running job without it" in line
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_has_only_healed_knows_which_checkpoints_are_the_past_of_its_job(run: Job) -> None:
     """The replica that has read the checkpoint is gone before the job writes its next one."""
     run.cluster.wait_end(run.start(1, "--epochs", 1))
@@ -177,6 +180,7 @@ def test_an_older_live_state_yields_to_a_newer_checkpoint(run: Job) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_single_replica_can_request_a_checkpoint(run: Job) -> None:
     groups = [
         run.cluster.start(f"trainer-{index}", "--epochs", 1, "--save-at", step, expected_replicas=2)
@@ -216,6 +220,7 @@ def test_the_survivors_take_the_next_checkpoint_when_a_writer_dies(run: Job) -> 
     run.cluster.wait(lambda: len(run.steps()) > 1, "checkpoints", groups[1:])
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_an_excluded_replica_neither_commits_nor_deletes(run: Job) -> None:
     """The first replica has all receipts when it is suspended, and continues after its peer has moved on."""
     settings = {"checkpoint_every": 5, "checkpoint_keep": 0, "freeze_grace": 0.3, "max_replicas": 2}
@@ -274,6 +279,7 @@ def test_a_job_without_checkpoint_dir_says_that_it_has_lost_its_state(run: Job) 
     assert "LOST" not in first[0].stderr()
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_whose_checkpoints_have_vanished_starts_over_only_when_it_is_told_to(run: Job) -> None:
     """The share may not be mounted yet. Not even `resume_from` may then hide the loss."""
     first = run.start(1, *ENDLESS)
@@ -344,6 +350,7 @@ print(json.dumps({"done": True}))
 
 
 @pytest.mark.parametrize("late", [0, 1])
+@pytest.mark.usefixtures("changed_command")
 def test_the_ranks_of_a_waiting_group_agree_although_one_hears_late_of_a_save(run: Job, late: int) -> None:
     """Both ranks ask for a quorum in order to save, but only one is still unsaved when they meet."""
     cluster = run.cluster

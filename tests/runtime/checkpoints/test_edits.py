@@ -253,6 +253,7 @@ def test_a_rate_that_training_has_lowered_stays_as_far_below_an_accepted_one(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", pytest.param("hsdp", marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_the_replicas_and_a_joiner_of_an_edited_job_agree(cluster: Any, etcd_url: str, kind: str) -> None:
     """The edit freezes the first layer, and adds an object that each process initializes differently."""
     job = Job(cluster(etcd_url), etcd_url)

@@ -26,6 +26,7 @@ def message(group: Group) -> str:
     return "".join(row["message"] for row in group.rows() if "error" in row)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_only_a_joiner_that_sees_the_jobs_directory_is_admitted(run: Job) -> None:
     """The refused replicas cost no step. `--mount` shows other storage under the path of the job."""
     members, folder = run.start(1, *ENDLESS, max_retries=1), run.cluster.folder
@@ -53,6 +54,7 @@ def test_only_a_joiner_that_sees_the_jobs_directory_is_admitted(run: Job) -> Non
     run.cluster.wait_together([*members, alias])
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_whose_directory_has_failed_takes_a_joiner(run: Job) -> None:
     members = run.start(1, *ENDLESS)
     run.wait_step(members, 3)
@@ -62,6 +64,7 @@ def test_a_job_whose_directory_has_failed_takes_a_joiner(run: Job) -> None:
     assert "checkpoint_dir is not checked" in members[1].stderr()
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_joins_while_its_mount_hangs(run: Job) -> None:
     """It reaches the directory through a link, which it cannot resolve, and needs no `resume_from` either."""
     if not can_hang():
@@ -89,6 +92,7 @@ def test_a_start_whose_mount_hangs_gives_up_and_trains_nothing(run: Job) -> None
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_all_ranks_are_refused_if_one_of_them_lacks_the_mount(run: Job) -> None:
     members = run.start(1, "--kind", "hsdp", *ENDLESS)
     run.wait_step(members, 3)
@@ -99,6 +103,7 @@ def test_all_ranks_are_refused_if_one_of_them_lacks_the_mount(run: Job) -> None:
     assert errors(refused) == ["ConfigError"] * 2
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_spare_that_starts_with_the_job_is_refused_once_the_job_holds_its_lock(run: Job) -> None:
     """No lock exists when the spare arrives, and the spare takes no part in the first quorum's probe."""
     members = run.start(1, *ENDLESS, "--stall", "trainer-0:write_owner", max_replicas=1)
@@ -112,6 +117,7 @@ def test_a_spare_that_starts_with_the_job_is_refused_once_the_job_holds_its_lock
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_joins_and_trains_on_while_its_snapshot_dir_hangs(run: Job) -> None:
     if not can_hang():
         pytest.skip("this needs FUSE and a mount namespace")

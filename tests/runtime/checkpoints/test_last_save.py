@@ -67,6 +67,7 @@ def test_the_final_checkpoint_waits_for_the_store(run: Job, kind: str, num: int,
 @pytest.mark.parametrize(
     ("kind", "num"), [("plain", 2), pytest.param("diloco", 1, marks=pytest.mark.extended)]
 )
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_that_gives_up_has_not_finished_and_the_same_command_trains_the_rest(
     run: Job, kind: str, num: int
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_job_that_gives_up_has_not_finished_and_the_same_command_trains_the_re
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_the_survivor_stores_the_final_state_if_the_first_writer_dies_while_both_wait(run: Job) -> None:
     groups = fill_before_the_end(run, 2)
     run.stop(groups[:1])

@@ -69,6 +69,7 @@ def cut_power(job: Job, groups: list[Group], *, loses_etcd: bool) -> None:
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(1200)
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_resumes_after_each_of_100_kills_and_uses_each_sample_once(run: Job) -> None:
     """Each round has one to three replicas. In every second round, etcd loses its data too."""
     run.cluster.trainer = Path(__file__).parents[1] / "power_cut_trainer.py"

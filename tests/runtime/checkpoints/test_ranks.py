@@ -75,6 +75,7 @@ def test_damage_to_a_ranks_own_state_is_found(tmp_path, name):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_every_rank_ends_as_under_ddp_after_a_restart(cluster, etcd_url, tmp_path):
     """The ranks start from different seeds, and compare their digests in each step."""
     saved = tmp_path / "saved"

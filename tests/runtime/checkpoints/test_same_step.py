@@ -62,6 +62,7 @@ def crash(run, num, **settings):
     run.stop(groups)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_has_lost_its_snapshot_receives_that_of_its_peer(run):
     snapshots = run.cluster.folder / "snapshots"
     settings = {"snapshot_dir": snapshots, "snapshot_interval": 1e-9, "min_replicas": 2}
@@ -73,6 +74,7 @@ def test_a_replica_that_has_lost_its_snapshot_receives_that_of_its_peer(run):
     assert sum(f"resumed at step {step} from the snapshot" in group.stderr() for group in groups) == 1
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_arrives_while_its_peer_loads_a_checkpoint_receives_that_state(run):
     crash(run, 1, checkpoint_every=4)
     step, closed, loads = run.steps()[0], run.cluster.folder / "closed", run.cluster.folder / "loads"

@@ -308,6 +308,7 @@ def wait_for_snapshot(run, groups, after):
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("kind", ["hsdp", pytest.param("plain", marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_a_group_survives_the_loss_of_either_host_and_a_damaged_part(run, kind):
     """Each fault needs the copy on the other host. The result equals an undisturbed run's, bit for bit."""
     arguments = ("--kind", kind, "--epochs", 20)  # Plain ranks hold copies of the model.
@@ -356,6 +357,7 @@ def test_a_restart_on_another_host_does_not_wait_for_the_lock_of_its_own_job(run
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("changed_command")
 def test_replicas_that_crash_together_continue_from_the_best_snapshot(run):
     settings = {"snapshot_dir": run.cluster.folder / "snapshots", "snapshot_interval": 0.01}
     plain = run.start(1, "--epochs", 20, job=f"{run.cluster.env['FTKIT_JOB']}-plain", checkpoint_dir="")

@@ -52,6 +52,7 @@ def test_a_replica_that_differs_elsewhere_in_its_loop_heals_with_a_warning(repli
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
     cluster: MakeCluster, etcd_url: str, job: str
 ) -> None:
@@ -76,6 +77,7 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_finite_state_wins_a_tie(cluster: MakeCluster, etcd_url: str) -> None:
     """By the other rules, the first replica would overwrite the only good state."""
     c = cluster(etcd_url, digest_every=EVERY, min_replicas=2)
@@ -87,6 +89,7 @@ def test_a_finite_state_wins_a_tie(cluster: MakeCluster, etcd_url: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_the_state_of_the_replica_that_has_trained_longer_wins_a_tie(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
@@ -137,6 +140,7 @@ def test_a_replica_that_keeps_setting_its_own_rate_stops_and_names_it(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_bit_that_flips_after_the_last_periodic_check_is_reported_at_the_end(
     cluster: MakeCluster, etcd_url: str
 ) -> None:

@@ -45,6 +45,7 @@ def flip_bits(c: Cluster, number: int, timeout_s: float, *which: object) -> dict
 
 @pytest.mark.timeout(200)  # 54 steps and 8 heals, on a machine that may be busy
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_flip_that_makes_a_number_huge_does_not_corrupt_the_other_replicas(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
@@ -55,6 +56,7 @@ def test_a_flip_that_makes_a_number_huge_does_not_corrupt_the_other_replicas(
 
 @pytest.mark.timeout(900)
 @pytest.mark.long
+@pytest.mark.usefixtures("changed_command")
 def test_of_two_hundred_flipped_bits_at_most_one_goes_unnoticed(
     cluster: MakeCluster, etcd_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

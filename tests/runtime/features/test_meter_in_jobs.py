@@ -55,6 +55,7 @@ RARE = [
 
 
 @pytest.mark.parametrize("loop", ["generator", "local", *RARE])
+@pytest.mark.usefixtures("changed_command")
 def test_a_slow_loader_shows_as_data_time_and_makes_its_peer_wait(paced, loop):
     """The loader must be slower than a step's collectives, which take tens of ms on a busy machine."""
     c = paced()
@@ -74,6 +75,7 @@ def test_a_slow_loader_shows_as_data_time_and_makes_its_peer_wait(paced, loop):
     assert fast.events("straggler")[0]["detail"]["replica_id"] == "slow"
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_group_is_as_slow_as_its_slowest_rank(paced):
     """The delay must exceed the time that a rank waits for a core on a busy machine."""
     c = paced()
@@ -85,6 +87,7 @@ def test_a_group_is_as_slow_as_its_slowest_rank(paced):
     assert quick.wait_s > quick.compute_s
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_the_totals_survive_the_first_member_and_then_all_replicas(paced):
     c = paced()
     first, second = c.start("a", "--save-at", 5), c.start("b")
@@ -114,6 +117,7 @@ def test_the_totals_survive_the_first_member_and_then_all_replicas(paced):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_the_policy_drains_a_straggler_once_and_keeps_min_replicas(paced):
     c = paced(drain_stragglers=True, expected_replicas=3)
     fast, _, slow = (c.start(name, "--compute-ms", ms) for name, ms in (("a", 10), ("b", 10), ("c", 100)))
@@ -130,6 +134,7 @@ def test_the_policy_drains_a_straggler_once_and_keeps_min_replicas(paced):
 @pytest.mark.timing  # On a busy machine, the wait for a core hides a difference of 8 ms.
 @pytest.mark.parametrize("seed", [0, 3, 5, 6])
 @pytest.mark.parametrize("factor", [1.2, 1.0])
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_is_a_fifth_slower_is_named_within_50_steps_and_no_other(paced, seed, factor):
     size, start = 2 + seed % 2, 0 if seed % 4 < 2 else 10 + seed
     c, slow = paced(min_replicas=size, stats_interval=1000), seed // 4 % size

@@ -38,6 +38,7 @@ def check_separate(groups: list[Group]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_each_rank_resumes_its_own_stream_and_a_new_replica_gets_another(
     cluster: MakeCluster, etcd_url: str
 ) -> None:

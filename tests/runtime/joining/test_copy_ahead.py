@@ -57,6 +57,7 @@ def joined(site, groups, num):
     site.check_versions()
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_the_others_wait_only_for_what_has_changed(site):
     (source,) = training(site, [site.start("a")])
     lacking = site.start("b", "--seed", 1)
@@ -70,6 +71,7 @@ def test_the_others_wait_only_for_what_has_changed(site):
     assert all(row["ok"] for row in source.steps())
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_one_element_that_changes_after_the_copy_reaches_the_joiner(site):
     (source,) = training(site, [site.start("a", "--change-late")])
     joiner = site.start("b", "--seed", 1)
@@ -79,6 +81,7 @@ def test_one_element_that_changes_after_the_copy_reaches_the_joiner(site):
 
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_a_small_state_is_copied_exactly_and_keeps_its_version(site, ranks):
     def start(*args):
         return [site.start(*args)] if ranks == 1 else site.start_ranks(*args)
@@ -97,6 +100,7 @@ def test_a_small_state_is_copied_exactly_and_keeps_its_version(site, ranks):
         ]
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_source_in_a_long_phase_lets_the_joiner_go_on_without_a_copy(site):
     site.hold_at(5)
     (source,) = training(site, [site.start("a")])
@@ -108,6 +112,7 @@ def test_a_source_in_a_long_phase_lets_the_joiner_go_on_without_a_copy(site):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_copy_that_fails_halfway_is_repaired_by_the_heal(site):
     (source,) = training(site, [site.start("a")])
     joiner = site.start("b", "--fail-ahead")
@@ -116,6 +121,7 @@ def test_a_copy_that_fails_halfway_is_repaired_by_the_heal(site):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_long_copy_shows_its_progress_and_is_not_taken_for_a_hang(site, etcd_url, job, capsys):
     (source,) = training(site, [site.start("a")])
     joiner = site.start("b", "--slow-ahead", progress_timeout=1)
@@ -130,6 +136,7 @@ def test_a_long_copy_shows_its_progress_and_is_not_taken_for_a_hang(site, etcd_u
     assert "copying the state of a: 25 % of 4000 MB after 12 s" in joiner.stderr()
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):
     site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_MIN_REPLICAS": "2"}
     source, victim = training(site, site.start_all(2))
@@ -149,6 +156,7 @@ def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):
 
 
 @pytest.mark.parametrize("copies", [1, pytest.param(0, marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_the_spare_of_a_program_that_sets_catch_up_waits_for_as_long_as_the_job_trains(site, copies):
     """Such a spare used to follow the steps inside the quorum, where `quorum_timeout` does not apply."""
     site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_MIN_REPLICAS": "2", "FTKIT_CATCH_UP": "1"}
@@ -167,6 +175,7 @@ def test_the_spare_of_a_program_that_sets_catch_up_waits_for_as_long_as_the_job_
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_spare_that_has_copied_exits_cleanly_when_the_job_finishes(site):
     site.env |= {"FTKIT_MAX_REPLICAS": "1", "FTKIT_RUN_ID": "run"}
     (source,) = training(site, [site.start("a")])
@@ -178,6 +187,7 @@ def test_a_spare_that_has_copied_exits_cleanly_when_the_job_finishes(site):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_spare_with_a_mixed_state_does_not_train_on_it_alone(site):
     site.env |= {"FTKIT_MAX_REPLICAS": "1"}
     (source,) = training(site, [site.start("a")])
@@ -190,6 +200,7 @@ def test_a_spare_with_a_mixed_state_does_not_train_on_it_alone(site):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_spare_that_has_copied_resumes_from_a_checkpoint_when_all_members_are_lost(site):
     folder = site.folder / "checkpoints"
     site.env |= {
@@ -207,6 +218,7 @@ def test_a_spare_that_has_copied_resumes_from_a_checkpoint_when_all_members_are_
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_each_rank_of_a_sharded_group_copies_its_own_shards(site):
     sources = training(site, site.start_ranks("a", "--change-late"))
     joiners = site.start_ranks("b", "--seed", 1)

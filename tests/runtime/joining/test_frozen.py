@@ -87,6 +87,7 @@ def join(cluster, etcd_url):
 
 
 @pytest.mark.parametrize("case", ["writes late", pytest.param("lacks", marks=pytest.mark.extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_no_digest_of_a_join_reads_the_frozen_weights(join, case):
     old = case if case == "writes late" else "plain"
     (first, _, joiner), reads = join(old, old, "lacks" if case == "lacks" else "plain")
@@ -96,12 +97,14 @@ def test_no_digest_of_a_join_reads_the_frozen_weights(join, case):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_source_whose_frozen_weights_have_diverged_is_noticed_before_it_serves(join):
     (first, second, joiner), _ = join("plain", "flips", "plain")
     assert hashes(second, 2)[-1] != hashes(first, 2)[-1] == hashes(joiner, 3)[0] == hashes(second, 3)[0]
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_weights_that_the_joiner_replaces_while_it_loads_are_compared_after_its_first_update(join):
     (first, _, joiner), _ = join("plain", "plain", "loads wrongly")
     assert hashes(joiner, 3)[0] != hashes(first, 3)[0] == hashes(joiner, 3)[1]

@@ -25,6 +25,7 @@ def c(cluster: Callable[..., Cluster], etcd_url: str) -> Cluster:
 @pytest.mark.parametrize(
     ("loop", "num_ranks"), [("gathers", 1), ("by_hand", 1), ("gan", 1), ("sharded", 2), ("prepared", 2)]
 )
+@pytest.mark.usefixtures("changed_command")
 def test_the_job_trains_on_during_a_slow_first_step(c: Cluster, loop: str, num_ranks: int) -> None:
     """The joiner then has the same state, and no sample is lost or doubled."""
     _, (new, *_) = rehearse_and_join(c, loop, num_ranks)
@@ -33,6 +34,7 @@ def test_the_job_trains_on_during_a_slow_first_step(c: Cluster, loop: str, num_r
         assert {"mean": 0.5} in new.rows()
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_slow_rehearsal_is_shown_is_no_hang_and_ends_after_sigterm(c: Cluster) -> None:
     c.env |= {"FTKIT_TIMEOUT": "2", "FTKIT_HANG_GRACE": "0.5"}
     (old,), (new,) = start(c)
@@ -57,6 +59,7 @@ def test_a_slow_rehearsal_is_shown_is_no_hang_and_ends_after_sigterm(c: Cluster)
         ([], {"progress_timeout": 1}, "hung in its rehearsal"),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_cannot_complete_a_step_never_joins(
     c: Cluster, args: list[str], settings: dict, how: str
 ) -> None:
@@ -70,6 +73,7 @@ def test_a_replica_that_cannot_complete_a_step_never_joins(
 
 
 @pytest.mark.parametrize(("loop", "settings"), [("joins", {}), ("starts", {}), ("plain", {"rehearse": 0})])
+@pytest.mark.usefixtures("changed_command")
 def test_a_script_that_may_keep_its_position_does_not_rehearse(c: Cluster, loop: str, settings: dict) -> None:
     """A loop such as `range(manager.start_step(), n)` would otherwise count from an outdated step."""
     _, (new,) = start(c, "--loop", loop, **settings)
@@ -87,6 +91,7 @@ def test_a_replica_that_the_job_needs_joins_at_once(c: Cluster) -> None:
 
 
 @pytest.mark.parametrize("args", [[], ["--breaks"]])
+@pytest.mark.usefixtures("changed_command")
 def test_a_job_that_ends_during_a_rehearsal_leaves_no_outdated_result(c: Cluster, args: list[str]) -> None:
     """The script would otherwise continue after its loop, and might save the copy as the final model."""
     (old,), (new,) = start(c, *args)
@@ -98,6 +103,7 @@ def test_a_job_that_ends_during_a_rehearsal_leaves_no_outdated_result(c: Cluster
 
 
 @pytest.mark.parametrize(("args", "has_finished"), [([], False), (["--shuts-down"], False), ([], True)])
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_stops_early_in_its_rehearsal_fails(
     c: Cluster, args: list[str], has_finished: bool
 ) -> None:
@@ -115,6 +121,7 @@ def test_a_replica_that_stops_early_in_its_rehearsal_fails(
 @pytest.mark.parametrize(
     "then", ["save", *(pytest.param(then, marks=pytest.mark.extended) for then in ("evaluate", "ask"))]
 )
+@pytest.mark.usefixtures("changed_command")
 def test_the_code_after_the_loop_never_gets_the_model_of_a_rehearsal(c: Cluster, then: str) -> None:
     (old,), (new,) = start(c, "--loop", "impatient", "--then", then)
     (c.folder / "go").touch()
@@ -124,6 +131,7 @@ def test_the_code_after_the_loop_never_gets_the_model_of_a_rehearsal(c: Cluster,
     train_on(c, old, 5)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_joiner_may_break_out_of_a_loop_that_its_peers_have_left(c: Cluster) -> None:
     """It could otherwise never reach the loop in which the job trains."""
     old, new = start(c, "--loop", "phases")
@@ -131,6 +139,7 @@ def test_a_joiner_may_break_out_of_a_loop_that_its_peers_have_left(c: Cluster) -
     c.wait_together(old + new)
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_the_log_names_a_replica_that_compiles_within_the_quorum(c: Cluster) -> None:
     old = c.start("trainer-0", "--loop", "compiled")
     c.wait(lambda: old.commits(), "the job to train", [old])

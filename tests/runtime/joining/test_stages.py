@@ -26,6 +26,7 @@ runpy.run_path("{script}", run_name="__main__")
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("loop", "pays"), [("sharded", False), ("prepared", True)])
+@pytest.mark.usefixtures("changed_command")
 def test_all_ranks_follow_one_estimate_that_knows_the_first_step(cluster, etcd_url, loop, pays):
     c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, digest_every=1, timeout=600, rehearse="")
     c.train_with(BIASED.format(least_s=-1e6 if pays else 1e6, script=SCRIPT))
@@ -83,6 +84,7 @@ with ftkit.Manager() as manager:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", ["trainer-1", "another"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_has_hung_in_its_first_step_rehearses_at_its_next_start(cluster, etcd_url, name):
     """No member shows that a new host is slow, so each start would stall the job and be killed."""
     c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, timeout=4, hang_grace=1, rehearse="")

@@ -69,6 +69,7 @@ def end(site):
         pytest.param("list", "explicit", marks=extended),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_all_compute_their_gradients_before_the_moments_have_arrived(site, kind, habits):
     args = ("--optimizer", kind, *habits.split())
     (source,) = train(site, *args)
@@ -86,6 +87,7 @@ def test_all_compute_their_gradients_before_the_moments_have_arrived(site, kind,
     ]
 
 
+@pytest.mark.usefixtures("changed_command")
 def test_a_source_whose_restore_check_is_due_does_not_wait_for_the_moments(site):
     """That check collects the state at step 32. The joiner would wait for the source, and might time out."""
     (source,) = train(site, "checks")
@@ -99,6 +101,7 @@ def test_a_source_whose_restore_check_is_due_does_not_wait_for_the_moments(site)
 
 @extended
 @pytest.mark.parametrize("habits", ["edits", "saves", "epochs head"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_script_that_reaches_for_the_moments_waits_for_them(site, habits):
     """A source that edited too early would have the joiner edit twice. A repeated head must be undone."""
     (source,) = train(site, *habits.split())
@@ -124,6 +127,7 @@ def test_a_script_that_reaches_for_the_moments_waits_for_them(site, habits):
         ("nosy", {}, "an earlier stream has failed"),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_the_heal_includes_the_moments_if_a_stream_could_be_noticed(site, habits, settings, why):
     (source,) = train(site, *habits.split(), **settings)
     (joiner,) = start(site, "z", "--seed", 1, *habits.split())
@@ -138,6 +142,7 @@ def test_the_heal_includes_the_moments_if_a_stream_could_be_noticed(site, habits
 
 @extended
 @pytest.mark.parametrize("victim", "az")
+@pytest.mark.usefixtures("changed_command")
 def test_the_survivors_of_a_death_during_the_stream_train_the_same_model(site, victim):
     """If a source dies, the joiner is healed again, because it has only half of its moments."""
     members = train(site, names="ab") + stalled_joiner(site)
@@ -152,6 +157,7 @@ def test_the_survivors_of_a_death_during_the_stream_train_the_same_model(site, v
 
 @extended
 @pytest.mark.parametrize("habit", ["epochs", "saves"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_joiner_that_outlives_all_members_neither_trains_nor_saves(site, habit):
     (source,) = train(site, habit, takeover_after=12, outage_grace=11)
     (joiner,) = stalled_joiner(site, habit)
@@ -172,6 +178,7 @@ def assert_checkpoints_like_plain_torch(folder):
 
 
 @pytest.mark.parametrize("ending", [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=extended)])
+@pytest.mark.usefixtures("changed_command")
 def test_half_of_the_moments_are_never_stored(site, ending):
     """The joiner's name sorts first, so it would write. It is asked to save, and told to leave."""
     folder = site.folder / "saved"
@@ -192,6 +199,7 @@ def test_half_of_the_moments_are_never_stored(site, ending):
 
 
 @extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_joiner_that_outlives_all_members_resumes_with_them_from_their_checkpoint(site):
     folder = site.folder / "saved"
     (source,) = train(site, checkpoint_dir=folder, checkpoint_keep=100, checkpoint_every=1000)
@@ -210,6 +218,7 @@ def test_a_joiner_that_outlives_all_members_resumes_with_them_from_their_checkpo
 
 @extended
 @pytest.mark.parametrize("due", ["before", "during"])
+@pytest.mark.usefixtures("changed_command")
 def test_a_checkpoint_that_falls_due_holds_the_whole_state(site, due):
     folder = site.folder / "saved"
     settings = {"checkpoint_dir": folder, "checkpoint_keep": 1000}
@@ -228,6 +237,7 @@ def test_a_checkpoint_that_falls_due_holds_the_whole_state(site, due):
 
 
 @extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_stream_may_outlast_the_timeout_but_a_member_may_not(site):
     first, second = train(site, names="ab", timeout=4, digest_every=1)
     (joiner,) = stalled_joiner(site)
@@ -239,6 +249,7 @@ def test_a_stream_may_outlast_the_timeout_but_a_member_may_not(site):
 
 
 @extended
+@pytest.mark.usefixtures("changed_command")
 def test_what_ftkit_keeps_of_earlier_joins_and_saves_prevents_no_stream(site):
     """A reference to a moment that outlived its use would silently make every later join slow."""
     folders = {"checkpoint_dir": site.folder / "saved", "snapshot_dir": site.folder / "snapshots"}
@@ -252,6 +263,7 @@ def test_what_ftkit_keeps_of_earlier_joins_and_saves_prevents_no_stream(site):
 
 
 @extended
+@pytest.mark.usefixtures("changed_command")
 def test_joiners_that_arrive_together_all_receive_their_moments(site):
     members = train(site, "edits", digest_every=1, gather_window=3)
     members += [site.start(name, "--seed", 1, "edits") for name in "yz"]
@@ -262,6 +274,7 @@ def test_joiners_that_arrive_together_all_receive_their_moments(site):
 
 @extended
 @pytest.mark.parametrize("habits", ["sharded", "sharded edits", "copies", "copies edits"])
+@pytest.mark.usefixtures("changed_command")
 def test_each_rank_of_a_group_receives_its_moments(site, habits, monkeypatch):
     """Of ranks that hold copies, only the first downloads from another group."""
     members = train(site, *habits.split(), ranks=2, replicated_ranks=int("copies" in habits))
@@ -284,6 +297,7 @@ def test_each_rank_of_a_group_receives_its_moments(site, habits, monkeypatch):
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.parametrize("habits", ["", "saves"])
+@pytest.mark.usefixtures("changed_command")
 def test_moments_on_a_gpu_pass_the_queued_kernels_and_reach_the_update(site, habits):
     """With `saves`, the joiner waits for its moments while the source's GPU waits for its gradient."""
     site.wrap = lambda name, *command: list(command)  # A forked process cannot use CUDA.

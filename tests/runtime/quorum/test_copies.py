@@ -69,6 +69,7 @@ def assert_like_one_process(plain, flags, batches, results):
         pytest.param("flips", 2, marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.usefixtures("changed_command")
 def test_all_ranks_train_one_model_on_each_sample_once(job, plain, flags, num_groups):
     c = job(expected_replicas=num_groups, digest_every=1)
     ranks = [
@@ -146,6 +147,7 @@ def test_a_rank_that_skips_work_alone_in_local_training_is_reported(job, flag, m
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("flags", "settings"), [("local", {}), ("norm", {"transport": "pg"})])
+@pytest.mark.usefixtures("changed_command")
 def test_a_group_joins_a_running_job(job, flags, settings):
     c = job(expected_replicas=1, **settings)
     a = c.start_ranks("trainer-0", "endless", flags)
@@ -158,6 +160,7 @@ def test_a_group_joins_a_running_job(job, flags, settings):
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_group_with_a_hung_rank_is_excluded(job):
     c = job(timeout=3)
     a, b = c.start_ranks("trainer-0", "endless"), c.start_ranks("trainer-1", "endless", "hangs")

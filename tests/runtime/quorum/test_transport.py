@@ -40,6 +40,7 @@ def test_a_replica_that_comes_back_receives_its_state_over_the_process_group(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_bit_that_flips_on_the_way_is_noticed_after_the_first_step(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
@@ -56,6 +57,7 @@ def test_a_bit_that_flips_on_the_way_is_noticed_after_the_first_step(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("changed_command")
 def test_a_source_that_dies_while_it_sends_costs_one_quorum(cluster: MakeCluster, etcd_url: str) -> None:
     """The others abort the quorum at once, and the joiner recovers from the remaining replicas."""
     c = cluster(etcd_url, transport="pg")
