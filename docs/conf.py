@@ -4,10 +4,14 @@ The README is the front page. The build fails on a broken link or a page that is
 """
 
 import re
+import sys
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # A page shows a docstring from `scripts`.
 
 MENU = """
 ```{toctree}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 
@@ -96,8 +95,8 @@ def _ranged(name: str, digits: int = 2) -> str:
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
 
 
-_GOODPUT = "ftkit bench goodput --return-after 0"
-_REPLAY = "ftkit bench goodput --trace build/piece.csv --trials 1"
+_GOODPUT = "python -m scripts.bench goodput --return-after 0"
+_REPLAY = "python -m scripts.bench goodput --trace build/piece.csv --trials 1"
 _REPLAYED = ("ftkit", "torchft", "torchrun")
 _OF_KILLS = f"{_REPLAY} --failure kill --undisturbed 12"
 _PLANS = {
@@ -248,7 +247,7 @@ TABLES = {
         },
     ),
     "models": Table(
-        "ftkit bench models --pairs 10",
+        "python -m scripts.bench models --pairs 10",
         "System",
         {
             "DDP": "{ddp_step_ms:,} ms, {ddp_peak_mib:,} MiB",
@@ -267,42 +266,8 @@ TABLES = {
             for system in ("ftkit", "torchft")
         },
     ),
-    "join": Table(
-        "ftkit bench join --trials 2",
-        "Frozen weights",
-        {
-            "Usual step, ms": "{usual_step_ms:.0f}",
-            "Longest step over it": "{longest_over_usual:.1f}",
-            "Bytes copied early": "{bytes_ahead:,.0f}",
-            "Bytes in the pause": "{bytes_healed:,.0f}",
-            "Bytes in the first step": "{bytes_streamed:,.0f}",
-        },
-        {
-            "none": Row("None", "--frozen-mib 0", _where("rows", "joiner_has_frozen", False)),
-            "lacking": Row("1 GiB that the joiner lacks", pick=_where("rows", "joiner_has_frozen", False)),
-            "loaded": Row("1 GiB that it has loaded", pick=_where("rows", "joiner_has_frozen", True)),
-        },
-    ),
-    "recovery": Table(
-        "ftkit bench recovery --trials 3",
-        "Fault",
-        {
-            "Usual step, ms": "{step_p50_ms:.0f}",
-            "Pause, ms": "{pause_p50_ms:.0f}",
-            "Longest pause, ms": "{pause_max_ms:.0f}",
-            "Steps repeated": "{failed_steps}",
-        },
-        {
-            "kill": Row("SIGKILL"),
-            "backward": Row("SIGKILL in the backward pass", "--failure backward"),
-            "leave": Row("SIGTERM", "--failure leave"),
-            "stop": Row("SIGSTOP", "--failure stop --lease-ttl 2"),
-            "hang": Row("A hang, with `progress_timeout=2`", "--failure hang"),
-            "sharded": Row("SIGKILL in a sharded group", "--groups 2 --nproc-per-group 2"),
-        },
-    ),
-    "steady": Table(
-        "ftkit bench",
+    "lightning": Table(
+        "python -m scripts.bench lightning --pairs 10",
         "Model",
         {
             "Step, ms": "{step_p50_ms:.1f}",
@@ -310,17 +275,10 @@ TABLES = {
             "A rank's CPU time, ms": "{step_cpu_ms:.1f}",
             "That time over torch's": _ranged("cpu_ratio_interval"),
         },
-        {
-            "tiny/ftkit": Row("One tiny layer", "steady --pairs 30"),
-            "tiny/torchft": Row("The same with torchft", "steady --pairs 30", itemgetter("torchft")),
-            "medium/ftkit": Row("16.8 MB of gradients", "steady --model medium"),
-            "medium/torchft": Row("The same with torchft", "steady --model medium", itemgetter("torchft")),
-            "sharded": Row("Those gradients sharded, against HSDP", "steady --nproc-per-group 2"),
-            "lightning": Row("Lightning, against its DDP strategy", "lightning --pairs 10"),
-        },
+        {"lightning": Row("Lightning, against its DDP strategy")},
     ),
     "transfer": Table(
-        "ftkit bench transfer --sizes 1024",
+        "python -m scripts.bench transfer --sizes 1024",
         "Transport",
         {
             "GB/s": "{gb_s:.1f} ({gb_s_min:.1f} to {gb_s_max:.1f})",
@@ -355,7 +313,7 @@ TABLES = {
         },
     ),
     "checkpoint": Table(
-        "ftkit bench checkpoint --sizes 1024 --rounds 0",
+        "python -m scripts.bench checkpoint --sizes 1024 --rounds 0",
         "Method",
         {
             "Stall, s": "{stall_s:.2f}",
@@ -382,7 +340,7 @@ TABLES = {
         {f"{num}": Row(f"{num:,}", pick=_where("rows", "tensors", num)) for num in (500, 5000)},
     ),
     "local": Table(
-        "ftkit bench local --trials 1",
+        "python -m scripts.bench local --trials 1",
         "Rounds",
         {
             "Step over a step without peers": "{ratio_alone:.2f}",
@@ -394,7 +352,7 @@ TABLES = {
         {"float": Row("Every 50 steps", "--sync-every 50")},
     ),
     "far": Table(
-        "ftkit bench local --sync-every 50 --quantize int8 --steps 300",
+        "python -m scripts.bench local --sync-every 50 --quantize int8 --steps 300",
         "Link",
         {
             "Tokens per second": "{tokens_per_s:,.0f}",

@@ -110,8 +110,7 @@ def publish(name: str, done: dict[str, list[str]], caption: str) -> None:
 @functools.cache
 def run(command: str) -> Any:
     """Run a benchmark, unless an earlier row has already done so, and return its results."""
-    program, *words = command.split()
-    argv = [sys.executable, *(("-m", "ftkit.cli.main") if program == "ftkit" else ()), *words, "--json"]
+    argv = [sys.executable, *command.split()[1:], "--json"]
     results = json.loads(subprocess.run(argv, cwd=ROOT, stdout=subprocess.PIPE, check=False).stdout)
     print(json.dumps(results), flush=True)
     return results

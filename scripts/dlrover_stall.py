@@ -1,4 +1,4 @@
-"""Measure for how long DLRover's FSDP engine stalls the workload of `ftkit bench goodput --groups 1`.
+"""Measure for how long DLRover's FSDP engine stalls the workload of `bench goodput --groups 1`.
 
 python scripts/dlrover_stall.py    # after `pip install dlrover`
 
@@ -14,17 +14,19 @@ import sys
 import tempfile
 from pathlib import Path
 
-from ftkit.lab.bench.comparison.accounting import read_commits
-from ftkit.lab.bench.comparison.one_group import saving
-from ftkit.lab.bench.goodput import BATCH_SIZE, MODEL
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from scripts.bench.comparison.accounting import read_commits
+from scripts.bench.comparison.one_group import saving
+from scripts.bench.goodput import BATCH_SIZE, MODEL
 
 EVERY, SAVES = 10, 5
 
 
 def train() -> None:
     """Run one rank."""
-    from ftkit.lab.bench.trainers.base import read_flags
-    from ftkit.lab.bench.trainers.with_dcp import WithDcp
+    from scripts.bench.trainers.base import read_flags
+    from scripts.bench.trainers.with_dcp import WithDcp
 
     trainer = WithDcp(read_flags())
     folder = str(trainer.flags.journal.parent)

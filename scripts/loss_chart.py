@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ftkit.lab.bench.comparison.plot import GREY, tick
+from scripts.bench.comparison.plot import GREY, tick
 
 WIDTH, HEIGHT = 880, 400
 PANEL, GAP, LEFT = 370, 70, 50

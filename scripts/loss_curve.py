@@ -36,6 +36,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from statistics import fmean
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -45,12 +47,11 @@ from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 import ftkit
 from ftkit.etcd.embedded import Embedded
-from ftkit.lab.bench.comparison import trace
-from ftkit.lab.bench.comparison.replay import signal_all
-from ftkit.lab.bench.figures import Row, as_text, exit_with_parent
-from ftkit.lab.bench.harness import scratch
 from ftkit.lab.job import PATIENCE_S
-from ftkit.lab.processes import family_of
+from scripts.bench.comparison import trace
+from scripts.bench.comparison.replay import signal_all
+from scripts.bench.figures import Row, as_text, exit_with_parent, family_of
+from scripts.bench.harness import scratch
 
 SYSTEMS = ("ddp", "undisturbed", "planned", "shrinking")
 WIDTH, LAYERS, CONTEXT = 64, 2, 32

@@ -30,14 +30,16 @@ from queue import SimpleQueue
 from statistics import mean
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 import torch
 import torch.distributed as dist
 
 import ftkit
 from ftkit.etcd.embedded import Embedded
-from ftkit.lab.bench.figures import Row, as_text, exit_with_parent, median
-from ftkit.lab.bench.harness import scratch
 from ftkit.lab.job import PATIENCE_S
+from scripts.bench.figures import Row, as_text, exit_with_parent, median
+from scripts.bench.harness import scratch
 
 EXPERTS = 50
 STEPS_AFTER_JOIN = 5

@@ -15,12 +15,15 @@ import argparse
 import json
 import multiprocessing
 import statistics
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 import torch.distributed as dist
@@ -29,8 +32,8 @@ from torch.utils.data import DataLoader, Dataset
 
 import ftkit
 from ftkit.etcd.embedded import Embedded
-from ftkit.lab.bench.figures import Row, as_text, exit_with_parent, memory, spread
-from ftkit.lab.bench.harness import scratch
+from scripts.bench.figures import Row, as_text, exit_with_parent, memory, spread
+from scripts.bench.harness import scratch
 
 TOKENS = 32
 LARGE = 1 << 18

@@ -2,7 +2,7 @@
 
 python scripts/step_time.py e9cf8c2
 
-Each version runs two replicas of the tiny layer of `ftkit bench steady`, with its own launcher and keepers.
+Each version runs two replicas of one tiny layer, with its own launcher and keepers.
 The jobs take turns running blocks of steps, so that background load affects all of them equally. Even equal
 jobs differ by a few percent, so each version gets several jobs. The machine should otherwise be idle.
 """
@@ -98,8 +98,9 @@ class Job:
 
 def main() -> None:
     """Print both step times and their ratio."""
-    from ftkit.lab.bench.figures import as_text, compare
-    from ftkit.lab.bench.harness import scratch
+    sys.path.insert(0, str(ROOT))
+    from scripts.bench.figures import as_text, compare
+    from scripts.bench.harness import scratch
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("commit", help="the commit to compare with")

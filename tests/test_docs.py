@@ -233,7 +233,7 @@ def test_commands_and_flags_that_are_named_exist(path):
 
 
 def subcommand(*words: str) -> argparse.ArgumentParser:
-    """Return the parser of the command that the first words name, such as `bench recovery`."""
+    """Return the parser of the command that the first words name, such as `checkpoint list`."""
     parser = cli.build_parser(words[0])[0]
     for word in words:
         for action in parser._actions:

@@ -92,8 +92,6 @@ ENVIRONMENT = {
     "ftkit": "importing the settings only to read one variable would slow down `import ftkit`",
     "ftkit.config.settings": "the one module that reads settings",
     "transport.cli": "a token in a variable shows in no list of processes; the package knows no ftkit.config",
-    "ftkit.lab.bench.trainers.base": "torch's rank, and what NCCL takes for a host, are only there",
-    "ftkit.lab.bench.trainers.with_faults": "NCCL takes its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
     "ftkit.portcheck.stand_in": "it hands a rank's variables to the fork server without importing ftkit",
@@ -107,14 +105,14 @@ ENVIRONMENT = {
 ENVIRONMENT_WRITERS = {
     "ftkit",
     "ftkit.groups.torch_nccl",
-    "ftkit.lab.bench.trainers.with_faults",
-    "ftkit.lab.bench.trainers.base",
     "ftkit.portcheck.fork_server",
     "ftkit.portcheck.sharing",
     "ftkit.launcher.standby_rank",
     "ftkit.ray",
+    "scripts.bench.trainers.base",
+    "scripts.bench.trainers.with_faults",
 }
-"""The modules among those that may also change the environment."""
+"""The modules among those, and the scripts, that may also change the environment."""
 
 WRITING_CALL = re.compile(r"os\.(environb?\.(update|setdefault|pop|popitem|clear)|putenv|unsetenv)")
 
@@ -350,10 +348,10 @@ def test_no_shipped_module_uses_pickle():
     assert not wrong, listed(wrong)
 
 
-def test_only_the_benchmarks_of_other_methods_call_torchs_pickling_functions():
+def test_no_shipped_module_calls_torchs_pickling_functions():
     calls = re.compile(r"\btorch\.(save|load)\(")
     wrong = [path for path in sources("ftkit", "transport") if calls.search(path.read_text(encoding="utf-8"))]
-    assert all(path.is_relative_to(ROOT / "ftkit/lab/bench") for path in wrong), wrong
+    assert not wrong
 
 
 def test_no_shipped_module_calls_the_collectives_of_torch_that_pickle():

@@ -58,10 +58,9 @@ PURPOSES = {
         "checkpoint": "list, verify or export the checkpoints in a directory",
         "delete": "delete the etcd keys of a job that is not running",
     },
-    "Test and measure": {
+    "Test a job": {
         "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
         "verify": "check from the logs of all trainers that nothing was lost",
-        "bench": "measure recovery and overhead",
     },
 }
 """The subcommands' summaries, under the headings of `ftkit --help`."""
@@ -171,6 +170,11 @@ def _report(error: str) -> None:
 
 
 def _run(words: list[str], debug: bool) -> int:
+    if _command_in(words) == "bench":
+        raise ConfigError(
+            "the benchmarks are no longer installed; run `python -m scripts.bench` in the root of a clone. "
+            "Its benchmark `models` replaces `steady`, `recovery` and `join`"
+        )
     parser, command = build_parser(_command_in(words))
     args = argparse.Namespace()
     if command is not None and _command_in(words) == "run":

@@ -1,6 +1,6 @@
 """Run a test job on this host, with its own etcd server and replica groups started by `ftkit launch`.
 
-The demo, the chaos runs and the recovery benchmarks build on this module. The module follows the trainers'
+The demo, the chaos runs and the benchmarks build on this module. The module follows the trainers'
 journals (JSON logs) and can inject faults into the trainers. The caller decides which group to target and
 when.
 """

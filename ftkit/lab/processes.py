@@ -9,8 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,20 +28,6 @@ def children_of(pid: int) -> list[int]:
             with contextlib.suppress(OSError):
                 found += [int(child) for child in (task / "children").read_text().split()]
     return found
-
-
-def family_of(pid: int) -> list[int]:
-    """Return a process and all its descendants."""
-    return [pid, *(member for child in children_of(pid) for member in family_of(child))]
-
-
-def cpu_s(pids: Iterable[int]) -> float:
-    """Return the CPU time that these processes and their living descendants have used, in all threads."""
-    total = 0.0
-    for member in (member for pid in pids for member in family_of(pid)):
-        with contextlib.suppress(OSError):
-            total += time.clock_gettime(~member << 3 | 2)  # This is Linux's id of the process's CPU clock.
-    return total
 
 
 def keepers_of(pid: int) -> list[int]:

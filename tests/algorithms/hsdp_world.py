@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.etcd.ports import free_ports
-from ftkit.lab.bench.trainers.base import place as take_device
+from scripts.bench.trainers.base import place as take_device
 from tests.runtime import warm
 
 ANSWER_S = 100.0

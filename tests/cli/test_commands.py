@@ -4,24 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
 
 from ftkit.cli.control import holders_of_state
+from ftkit.cli.main import main
 from ftkit.core.model import Control, Finished, JobConfig, Quorum, QuorumMember, Record, Ticket, Version
 from ftkit.dashboard.job import JobView
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import Stats
-from ftkit.launcher.guardian import processes
-from tests.cli.conftest import Start, alive, eventually
+from tests.cli.conftest import Start, eventually
 
 Put = Callable[[str, object], None]
 
@@ -333,16 +331,7 @@ print("heavy:", [m for m in heavy if m in sys.modules])
     assert "heavy: []" in out
 
 
-@pytest.mark.slow
-def test_a_terminated_benchmark_stops_its_etcd(start: Start, tmp_path: Path) -> None:
-    run = start("bench", "steady", env={"TMPDIR": str(tmp_path)})
-
-    def launched() -> bool:
-        return any(log.stat().st_size for log in tmp_path.glob("ftkit-bench-*/logs/launch-trainer-1.*.log"))
-
-    eventually(launched, "a job on its etcd has been launched")
-    servers = processes("cmdline", f"--data-dir={tmp_path}")
-    assert servers
-    run.signal(signal.SIGTERM)
-    assert run.wait() == 130
-    assert not any(map(alive, servers))
+@pytest.mark.parametrize("words", [[], ["gpu", "--device", "cpu"], ["--help"]])
+def test_bench_says_where_the_benchmarks_are(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["bench", *words]) == 2
+    assert "python -m scripts.bench" in capsys.readouterr().err

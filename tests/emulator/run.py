@@ -1,4 +1,6 @@
-"""Run a command as if this machine had GPUs: python tests/emulator/run.py [--gpus 4] ftkit bench gpu
+"""Run a command as if this machine had GPUs.
+
+python tests/emulator/run.py [--gpus 4] python -m scripts.bench gpu
 
 The emulator needs g++ and a torch build for CUDA 13. torch's own code runs unchanged: its allocator, its
 streams, autograd's threads, FSDP2 and its NCCL classes. Only the layers below are replaced: the CUDA runtime

@@ -38,9 +38,7 @@ def unchecked(project, used):
     return {*re.findall(r"\b_[a-zA-Z]\w*", used)} - {*re.findall(r"\w+", f"{tables} {[*UNCHECKED.values()]}")}
 
 
-@pytest.mark.parametrize(
-    "file", ["../transport/torch_inside.py", *sorted(file for file in DEDICATED if "lab/" not in file)]
-)
+@pytest.mark.parametrize("file", ["../transport/torch_inside.py", *sorted(DEDICATED)])
 def test_each_private_name_of_torch_that_a_training_uses_is_checked(file):
     assert not unchecked("torch", " ".join(private_uses((FTKIT / file).read_text(encoding="utf-8"))))
 

@@ -18,7 +18,7 @@ FIRST = (
     "tests/algorithms/test_only_copy.py",
     "tests/groups/test_nccl_on_gpu.py",
     "tests/generated/test_planned.py",
-    "tests/lab/test_bench_gpu.py",
+    "tests/scripts/test_bench_gpu.py",
 )
 SEARCH = "tests/generated/test_devices.py"
 """Its search takes longer than all other tests together. `make emulated` runs it."""

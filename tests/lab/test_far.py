@@ -1,4 +1,4 @@
-"""The simulated network has the configured latency and bandwidth, and `ftkit bench local --link` uses it."""
+"""The simulated network has the configured latency and bandwidth, and `bench local --link` uses it."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
 def test_local_training_beats_data_parallel_over_a_slow_link() -> None:
     """The command needs its own process, because it stays in the network namespace of a simulated host."""
     words = ["--link", "100mbit", "--delay", "20ms", "--sync-every", "10", "--steps", "40", "--json"]
-    command = [sys.executable, "-m", "ftkit.cli.main", "bench", "local", "--quantize", "int8", *words]
+    command = [sys.executable, "-m", "scripts.bench", "local", "--quantize", "int8", *words]
     result = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert (result["link_mbit"], result["delay_ms"]) == (100.0, 20.0)
     assert result["times_ddp"] > 3

@@ -6,7 +6,6 @@ DEDICATED = {
     "etcd/grpc_inside.py",
     "groups/torch_inside.py",
     "groups/torch_nccl.py",
-    "lab/bench/host_syncs.py",
     "portcheck/torch_inside.py",
     "runtime/activity/loading.py",
     "runtime/checks/group_calls.py",

@@ -1,5 +1,0 @@
-"""The parts of `ftkit bench goodput`, which compares ftkit with torchft and torchrun under the same kills.
-
-`systems.py` has the settings of each system. For a trace, `trace_systems.py` has them, `replay.py` runs the
-nodes, and `losses.py` evaluates their logs.
-"""
