@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
+from ftkit import migrations
 from ftkit.compat.manager import DeprecatedManagerNames
 from ftkit.core.goodput import Goodput
 from ftkit.core.model import Version
@@ -814,6 +815,7 @@ class Manager(DeprecatedManagerNames):
             raise FtkitError(
                 "this replica has already joined the job; load the manager's state before the first step"
             )
+        state = migrations.MANAGER.read(state)
         version = Version(int(state.get("epoch", 0)), int(state["step"]))
         self._engine.step.resume(version, int(state.get("batches_committed", 0)))
         self._engine.step.passes.planned.seed.load_state_dict(state)

@@ -26,6 +26,8 @@ LAYERS = {
     "ftkit.errors": 0,
     "ftkit.compat.lab": 8,
     "ftkit.compat": 0,
+    "ftkit.core.exits": -1,
+    "ftkit.migrations": 0,
     "ftkit.core": 0,
     "transport.durations": 0,
     "ftkit.config": 1,
@@ -72,6 +74,8 @@ LAYERS = {
 
 NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
+    ("ftkit.core", "ftkit.migrations"),
+    ("ftkit.migrations", "ftkit.errors"),
     ("ftkit.compat.lab", "ftkit.lab"),
     ("ftkit.keeper", "ftkit.checkpoint"),
     ("ftkit.keeper", "ftkit.etcd"),

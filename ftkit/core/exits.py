@@ -1,6 +1,6 @@
 """Describe how a start of a replica group has ended, in fields on which decisions can rely.
 
-Each record of an exit also has a text, for people and for earlier releases. Only `failure_of` reads it.
+Each record of an exit also has a text for people. Only `ftkit.migrations.failure_of` parses it.
 """
 
 from __future__ import annotations
@@ -96,25 +96,3 @@ def kind_of_exception(class_name: str, message: str) -> Kind:
     if _HARDWARE_CLASS.fullmatch(name) or _HARDWARE_TEXT.search(message):
         return Kind.HARDWARE
     return Kind.OUTSIDE if _PEER_TEXT.search(message) else Kind.SCRIPT
-
-
-_OLD_TEXT = re.compile(r"(?:rank (\d{1,9}): )?(?:raised (\w+)|(left$|hung|gave up|evicted|lost))?")
-_OLD_KINDS = {
-    "left": Kind.LEFT,
-    "hung": Kind.HANG,
-    "gave up": Kind.GAVE_UP,
-    "evicted": Kind.EVICTED,
-    "lost": Kind.LOST,
-}
-
-
-def failure_of(stored: Failure | None, text: str, host: str = "") -> Failure:
-    """Return a record's failure. Releases up to 0.4.0 stored only a `text`, and the `host` of rank 0."""
-    if stored is not None:
-        return stored
-    found = _OLD_TEXT.match(text)
-    assert found is not None, "all parts of the pattern are optional"
-    number, error, word = found.groups("")
-    kind = kind_of_exception(error, "") if error else _OLD_KINDS.get(word, Kind.CRASH)
-    rank = int(number) if number and kind is not Kind.HANG else None  # It may have waited for another rank.
-    return Failure(kind, host, rank, error=error)

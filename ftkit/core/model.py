@@ -16,8 +16,9 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ftkit.core.exits import Failure, failure_of
+from ftkit.core.exits import Failure
 from ftkit.core.protocol import UNSTATED, Protocol
+from ftkit.migrations import failure_of
 
 T = TypeVar("T")
 

@@ -17,11 +17,12 @@ from functools import cached_property
 
 import msgspec
 
-from ftkit.core.exits import Failure, Kind, failure_of
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import ending
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.model import Departed, Finished, Version
 from ftkit.dashboard.verdicts import agreed_verdicts
+from ftkit.migrations import failure_of
 from ftkit.telemetry.event_log import Event
 
 ENDS = ("exit", "left", "ended", "finished", "verdict")

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from ftkit.core.exits import Failure, Kind, failure_of
+from ftkit.core.exits import Failure, Kind
+from ftkit.migrations import failure_of
 from ftkit.telemetry.event_log import Event
 
 

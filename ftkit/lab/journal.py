@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftkit import migrations
 from ftkit.core.model import Version
 
 
@@ -130,9 +131,8 @@ def _decode(text: bytes) -> Line:
     except msgspec.DecodeError:
         # Python's json module writes NaN for a NaN loss, although that is not valid JSON.
         line = msgspec.convert(json.loads(text), Line)
-    # `state` raises ValueError if the version is malformed. Up to 0.3.0, a joiner logged steps that it only
-    # followed while it caught up.
-    if line.state.epoch < 0 and line.replica not in line.members:
+    # `state` raises ValueError if the version is malformed.
+    if migrations.has_only_followed(line.state.epoch, line.replica, line.members):
         line.committed = False
     return line
 

@@ -66,7 +66,7 @@ class BeforeHooks:
 
     @contextmanager
     def rewound(self, saved: Mapping[str, Any], hook: str) -> Iterator[None]:
-        """Within the context, use the values that the job had before a hook. Older releases saved none."""
+        """Within the context, use the values that the job had before a hook, if it has saved them."""
         if hook not in saved:
             yield
             return

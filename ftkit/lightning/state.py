@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from ftkit import migrations
 from ftkit.core.script import Do
 from ftkit.core.trainer_script import TrainerScript
 from ftkit.data.proxy import patched
@@ -122,7 +123,7 @@ class SharedState:
     def save(self) -> dict[str, Any]:
         """Return everything that a joining replica needs."""
         if self._received is not None:  # Lightning may have changed the live state since it arrived
-            return dict(self._received)
+            return migrations.LIGHTNING.stamp(self._received)
         strategy = self._strategy
         trainer = self._trainer
         module = strategy.lightning_module
@@ -132,7 +133,7 @@ class SharedState:
         epochs = self._replaced.get("loops", place["loops"])["epoch_progress"]["current"]
         has_head = epochs["processed"] == trainer.current_epoch
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
-        return {
+        state = {
             "model": module.state_dict(),
             "optimizers": [[type(o.optimizer).__name__, o.state_dict()] for o in strategy.states],
             "schedulers": [[type(s).__name__, s.state_dict()] for s in schedulers],
@@ -154,6 +155,7 @@ class SharedState:
             **self._replaced,
             **({"epoch_metrics": inside.epoch_metrics(trainer)} if self._replaced else {}),
         }
+        return migrations.LIGHTNING.stamp(state)
 
     def load(self, state: Any) -> None:
         """Load the training state that another replica has sent.
@@ -161,6 +163,7 @@ class SharedState:
         If that replica is in the middle of an epoch, a copy is kept. The epoch start hooks may change the
         state here, so the copy is loaded again after them.
         """
+        state = migrations.LIGHTNING.read(state)
         self.was_healed = True
         self.script.receive_counters(is_in_epoch=state["in_epoch"])
         self._received = host_copy(state) if state["in_epoch"] else None
@@ -256,7 +259,7 @@ class SharedState:
         if Do.REPEAT_HEAD in actions:
             loops_of(self._strategy.manager).begin_head(self._trainer.current_epoch, is_repeated=True)
             self.attributes.load(self._received["attributes"], layers=False)
-            before = self._received.get("before_hooks", {})
+            before = self._received["before_hooks"]
             with self._before_hooks.rewound(before, "loaders"):
                 self._strategy.loaders.reload(self._received["loaders_epoch"])
             self.attributes.observe()
@@ -296,7 +299,7 @@ class SharedState:
         trainer = self._trainer
         self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
         load_place(trainer, state)
-        strategy.batch_hooks.load(trainer, state.get("hooked_batches", 0))
+        strategy.batch_hooks.load(trainer, state["hooked_batches"])
         if not strategy.shards:
             _load_hooks(trainer, state)
         # SWA adds or replaces a scheduler in its hook, and a replica that joins after its last use has none.

@@ -8,6 +8,7 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
+from ftkit import migrations
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.data.proxy import patched
@@ -331,7 +332,9 @@ class ReplicaStrategy(Steps, StrategyCollectives):
                 self._update_rank()  # the writer may have died
             if not self._is_outdated:
                 self.global_rank = place_to_save(self.manager)
-            checkpoint["ftkit"] = {"manager": self.manager.state_dict(), "data": self.loaders.state_dict()}
+            checkpoint["ftkit"] = migrations.TRAINER_POSITION.stamp(
+                {"manager": self.manager.state_dict(), "data": self.loaders.state_dict()}
+            )
         with nullcontext() if self._metrics is None else self._metrics.ended():
             super().save_checkpoint(checkpoint, filepath, storage_options)
             manager = self._reachable
@@ -342,8 +345,9 @@ class ReplicaStrategy(Steps, StrategyCollectives):
     def _resume(self, checkpoint: dict[str, Any]) -> None:
         """Continue from the step and the data position of the checkpoint that Lightning has loaded."""
         if "ftkit" in checkpoint:
-            self._fit_manager.load_state_dict(checkpoint["ftkit"]["manager"])
-            self.loaders.resumed = checkpoint["ftkit"]["data"]
+            position = migrations.TRAINER_POSITION.read(checkpoint["ftkit"])
+            self._fit_manager.load_state_dict(position["manager"])
+            self.loaders.resumed = position["data"]
         elif checkpoint.get("global_step", 0) > self._fit_manager.current_step():
             # A checkpoint written without ftkit must still outrank a replica that has loaded nothing.
             self._fit_manager.load_state_dict({"step": checkpoint["global_step"]})

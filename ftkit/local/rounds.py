@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import xxhash
 
+from ftkit import migrations
 from ftkit.core.model import Version
 from ftkit.data.samples.allocator import Allocated, SampleAllocator
 from ftkit.data.samples.held import HeldProgress
@@ -335,17 +336,18 @@ class FragmentRound:
                 "the state from a peer or checkpoint has no local training state; all replicas must use "
                 "LocalSGD or DiLoCo"
             )
+        state = migrations.LOCAL_TRAINING.read(state)
         if isinstance(state["outer"], dict) and "model" in state["outer"]:
             self._global.load_live_state(state["outer"])
         else:
             self._global.load_state_dict(state["outer"])
         self._members = ()
         self.number, self.inner_steps = int(state["number"]), int(state["inner_steps"])
-        self._digest, self.schedules = int(state["digest"]), state.get("schedules", {})
+        self._digest, self.schedules = int(state["digest"]), state["schedules"]
         self._allocator.load(state["data"])
 
     def _state(self, outer: object) -> dict[str, object]:
-        return {
+        state = {
             "outer": outer,
             "number": self.number,
             "inner_steps": self.inner_steps,
@@ -353,6 +355,7 @@ class FragmentRound:
             "schedules": self.schedules,
             "data": self._allocator.save(),
         }
+        return migrations.LOCAL_TRAINING.stamp(state)
 
     @contextmanager
     def still(self) -> Iterator[dict[str, Any]]:

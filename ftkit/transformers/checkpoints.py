@@ -13,6 +13,7 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
+from ftkit import migrations
 from ftkit.checkpoint.limits import LEAST_S, limited, request
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.data.proxy import patched
@@ -68,7 +69,9 @@ def _replaced(trainer: Any, position: dict[str, Any]) -> Iterator[Path]:
             with unfinished(backup):
                 copy_missing(folder, backup)
     with unfinished(folder):
-        (folder / _POSITION).write_text(json.dumps(position), encoding="utf-8")
+        (folder / _POSITION).write_text(
+            json.dumps(migrations.TRAINER_POSITION.stamp(position)), encoding="utf-8"
+        )
         yield folder
         copy_missing(backup, folder)  # a callback may have added files after the earlier save
     shutil.rmtree(backup, ignore_errors=True)
@@ -164,4 +167,8 @@ def read_position(folder: Path) -> dict[str, Any] | None:
     Return None if the checkpoint was written without ftkit.
     """
     path = folder / _POSITION
-    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None
+    return (
+        migrations.TRAINER_POSITION.read(json.loads(path.read_text(encoding="utf-8")))
+        if path.exists()
+        else None
+    )

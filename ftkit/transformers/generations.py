@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from transformers import set_seed
 
+from ftkit import migrations
 from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
@@ -205,12 +206,11 @@ class PromptBatches:
 
     def state_dict(self) -> dict[str, int]:
         """Return the position in the prompt data after the last committed step."""
-        return dict(self._committed)
+        return migrations.PROMPTS.stamp(self._committed)
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from a data position that `state_dict` has returned."""
-        if "count" not in state:  # older checkpoints hold the number of batches read in the epoch
-            count = self._trainer.state.global_step * self._trainer.args.gradient_accumulation_steps
-            state = {"epoch": 0, "first": state.get("read", 0) // self._repeats, "count": count}
+        count = self._trainer.state.global_step * self._trainer.args.gradient_accumulation_steps
+        state = migrations.PROMPTS.read(state, self._repeats, count)
         self._committed = {name: int(state[name]) for name in self._committed}
         self._rewind()

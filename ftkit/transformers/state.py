@@ -19,6 +19,7 @@ from accelerate.utils import send_to_device
 from torch import nn
 from transformers.trainer_callback import ExportableState
 
+from ftkit import migrations
 from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
@@ -108,7 +109,7 @@ class TrainerParts:
             **self.unfinished,
         }
         report("replicates the attributes", [*state["objects"], *state["tensors"], *state["numbers"]])
-        return state
+        return migrations.TRANSFORMERS.stamp(state)
 
     def counters(self) -> dict[str, Any]:
         """Return the small entries of `state_dict`, which an evaluation may change."""
@@ -128,6 +129,7 @@ class TrainerParts:
         Raises:
             JobMismatch: the peer holds a model or another object that this replica has not created.
         """
+        state = migrations.TRANSFORMERS.read(state)
         trainer = self._trainer
         device = trainer.args.device
         trainer.model.load_state_dict(state["model"])
@@ -142,7 +144,7 @@ class TrainerParts:
         for name, saved in state["tensors"].items():
             self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else device))
         self._load_numbers(state["numbers"])
-        self._of_model.receive(state.get("attributes", {}))
+        self._of_model.receive(state["attributes"])
         objects = self._objects()
         owners = self._owners()
         for name, saved in state["objects"].items():

@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
-from ftkit.core.exits import Failure, Kind, failure_of, kind_of_exception
+from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.core.model import Departed
+from ftkit.migrations import failure_of
 
 
 @pytest.mark.parametrize(

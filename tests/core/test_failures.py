@@ -2,11 +2,12 @@
 
 import pytest
 
-from ftkit.core.exits import Failure, Kind, failure_of
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import count_repeats, ending
 from ftkit.core.judge import has_ended_gracefully
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, QuorumMember, Version
 from ftkit.core.seen import Seen
+from ftkit.migrations import failure_of
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,7 @@ from ftkit.core.checkpoints import has_no_state, is_newer
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import (
     Aborted,
+    CheckpointTooNew,
     ConfigError,
     FtkitError,
     GroupError,
@@ -318,6 +319,8 @@ class Resumer:
             retunes = self._contents.ownership.accepts_changes or store is self._source
             try:
                 self._contents.load(state, live, is_rebuild=is_rebuild, retunes=retunes)
+            except CheckpointTooNew:
+                raise
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
         rank.resume(version_of(checkpoint)._replace(step=switch.step))

@@ -22,6 +22,7 @@ from typing import Any, Final
 import torch
 from torch.distributed.tensor import DTensor
 
+from ftkit import migrations
 from ftkit.checkpoint.export import plain_keys
 from ftkit.checkpoint.store import Checkpoint
 from ftkit.errors import JobMismatch
@@ -181,7 +182,7 @@ class _FromLocal(Switch):
     def convert(self, saved: Any) -> Any:
         live = self._live
         weights = _get(saved, _WEIGHTS)
-        shared = saved.pop(LOCAL)
+        shared = migrations.LOCAL_TRAINING.read(saved.pop(LOCAL))
         inner = saved.pop(INNER, {})
         self.step = max(self.step, shared["inner_steps"])
         saved |= {"user": inner["state"]} if "state" in inner else {}

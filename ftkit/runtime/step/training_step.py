@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from torch.distributed import Work
 
+from ftkit import migrations
 from ftkit.core import events as ev
 from ftkit.core.model import Version
 from ftkit.core.packing import unpack
@@ -647,21 +648,23 @@ class TrainingStep:
 
     def save_entries(self) -> dict[str, object]:
         """Return ftkit's own part of the state: the step's entries, and those of the features."""
-        return {
+        entries = {
             "batches_committed": self.batches_committed,
             "wrappers": [replica.state_dict() for replica in self.passes.replicas],
             **self._features.save_entries(),
             **self.passes.planned.seed.state_dict(),
             "averages": json.dumps(self.averages),
         }
+        return migrations.STEP.stamp(entries)
 
     def load_entries(self, entries: Any) -> None:
         """Load a result of `save_entries`."""
+        entries = migrations.STEP.read(entries)
         self.batches_committed = int(entries["batches_committed"])
-        self.passes.receive(entries.get("wrappers", []))
+        self.passes.receive(entries["wrappers"])
         self._features.load_entries(entries)
         self.passes.planned.seed.load_state_dict(entries)
-        self.averages = json.loads(entries.get("averages", "{}"))
+        self.averages = json.loads(entries["averages"])
 
     # -- shutdown -----------------------------------------------------------------------------------
 

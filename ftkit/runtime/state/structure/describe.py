@@ -9,6 +9,7 @@ import msgspec
 import torch
 from torch import nn
 
+from ftkit import migrations
 from ftkit.runtime.state.structure import derived
 from ftkit.runtime.state.structure.blueprints import Blueprint, blueprint_of, kind_of, name_of
 from ftkit.runtime.state.structure.specs import (
@@ -83,12 +84,15 @@ class Description:
 
     def as_state(self) -> dict[str, object]:
         """Return the description in the form in which it is sent."""
-        return {
-            "structure": msgspec.json.encode(self.structure).decode(),
-            "values": self.values,
-            "blueprints": self.blueprints,
-            "options": self.options,
-        }
+        structure = msgspec.json.encode(self.structure).decode()
+        return migrations.STRUCTURE.stamp(
+            {
+                "structure": structure,
+                "values": self.values,
+                "blueprints": self.blueprints,
+                "options": self.options,
+            }
+        )
 
     def _number(self, parameter: torch.Tensor) -> int:
         if id(parameter) not in self._numbers:

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from ftkit import migrations
 from ftkit.errors import JobMismatch
 from ftkit.runtime.state.digest import checksums
 from ftkit.runtime.state.structure.specs import COMPILED, ModuleSpec, Structure, join, uncompiled
@@ -76,7 +77,11 @@ class StructureEdits:
         self._own = _decode(live)
         now = facts_of(saved)
         is_known = "start" in saved
-        before = msgspec.json.decode(saved["start"], type=Facts) if is_known else _assumed(now, start)
+        before = (
+            msgspec.json.decode(saved["start"], type=Facts)
+            if is_known
+            else migrations.assumed_start(now, start)
+        )
         apart = tuple(f"{name}." for name in self._theirs.models.keys() ^ self._own.models.keys())
         self.kept: dict[str, list[str]] = {aspect: [] for aspect in start}
         """For each aspect, the names for which the script's edit applies."""
@@ -142,19 +147,8 @@ class StructureEdits:
         return theirs != own
 
 
-def _assumed(now: Facts, start: Facts) -> Facts:
-    """Return the facts that stand in for the start of a checkpoint from a release that did not record it.
-
-    Such a checkpoint is restored whole, so training is assumed to have made all differences. The exception is
-    a buffer that only this script has, unless removing a pruning or a parametrization explains it.
-    """
-    if start[_DERIVED].items() - now[_DERIVED].items():
-        return start
-    return {**start, _BUFFER: {name: fact for name, fact in start[_BUFFER].items() if name in now[_BUFFER]}}
-
-
 def _decode(description: Any) -> Structure:
-    return msgspec.json.decode(description["structure"], type=Structure)
+    return msgspec.json.decode(migrations.STRUCTURE.read(description)["structure"], type=Structure)
 
 
 def _modules(structure: Structure) -> Iterator[tuple[str, str, ModuleSpec]]:

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.nn.utils.parametrize import ParametrizationList
 
+from ftkit import migrations
 from ftkit.errors import JobMismatch
 from ftkit.runtime.state.structure import blueprints, derived
 from ftkit.runtime.state.structure.describe import Declared, Description
@@ -38,6 +39,7 @@ class Restoration:
         self, state: Any, models: Mapping[str, Declared], optimizers: Sequence[torch.optim.Optimizer]
     ) -> None:
         """Prepare to apply `state`, which `Description.as_state` returned on the sending replica."""
+        state = migrations.STRUCTURE.read(state)
         self._theirs = msgspec.json.decode(state["structure"], type=Structure)
         self._values = state["values"]
         self._blueprints = state["blueprints"]
