@@ -55,6 +55,9 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _PADDING = " " * 100_000
 """Reserves room in the server's command line and environment for those of its children."""
 _ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+_ROOT = str(Path(__file__).resolve().parents[2])
+_WITH_CLONE = os.pathsep.join(filter(None, [_ROOT, _ENVIRONMENT.get("PYTHONPATH")]))
+"""The `PYTHONPATH` of the benchmarks' trainers. It only adds the clone, so a forked process can follow it."""
 _execute_cold = subprocess.Popen._execute_child
 _prctl = ctypes.CDLL(None).prctl
 _lock = threading.Lock()
@@ -140,6 +143,8 @@ def _can_fork(call: dict) -> bool:
     program, first = map(str, call["args"][:2])
     env = os.environ if call["env"] is None else call["env"]
     names = {name for name in (*env, *_ENVIRONMENT) if name.startswith("PYTHON")} - {"PYTHONUNBUFFERED"}
+    if env.get("PYTHONPATH") == _WITH_CLONE:
+        names.remove("PYTHONPATH")
     hook = call["preexec_fn"]
     return (
         program == sys.executable
@@ -160,8 +165,9 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server, *, is_t
     match call["args"]:
         case ["nsenter", "--net", "--mount", "--uts", str(target), *rest]:
             host, call["args"] = target.removeprefix("--target="), rest
-        case ["env", str(variable), *rest] if variable.startswith(f"{_MMAP_THRESHOLD}="):
-            call.update(args=rest, env={**call["env"], _MMAP_THRESHOLD: variable.partition("=")[2]})
+        case ["env", str(variable), *rest] if variable.startswith((f"{_MMAP_THRESHOLD}=", "PYTHONPATH=")):
+            name, _, value = variable.partition("=")
+            call.update(args=rest, env={**(call["env"] or os.environ), name: value})
     if not _can_fork(call) or not (server := choose_server(command := [*map(str, call["args"])])):
         return _execute_cold(process, *arguments)
     request = {
@@ -379,6 +385,8 @@ def _run(command: list[str]) -> None:
         sys.modules["torch"].seed()
         sys.modules["numpy"].random.seed()
     _read_ranks_again()
+    if os.environ.get("PYTHONPATH") == _WITH_CLONE:
+        sys.path.insert(1, _ROOT)
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     main.__builtins__ = builtins
     first, *rest = command[1:]
@@ -439,7 +447,7 @@ def _main() -> None:
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     gc.disable()  # saves a quarter of the time for the imports
-    sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # some of the modules are in `tests`
+    sys.path.insert(0, _ROOT)  # some of the modules are in `tests`
     for module in sys.argv[2:]:
         importlib.import_module(module)
     del sys.path[0]
