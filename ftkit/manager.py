@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 import torch
 
 from ftkit import migrations
-from ftkit.compat.manager import DeprecatedManagerNames
 from ftkit.core.goodput import Goodput
 from ftkit.core.model import Version
 from ftkit.core.script_states import State
@@ -66,7 +65,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Manager(DeprecatedManagerNames):
+def _removed(name: str, successor: str) -> property:
+    """Return an attribute that raises an error with the step of the upgrade."""
+
+    def refuse(_: object) -> None:
+        raise AttributeError(f"Manager.{name} was removed in ftkit 0.10; use Manager.{successor} instead")
+
+    return property(refuse)
+
+
+class Manager:
     """The object through which a training process takes part in a fault-tolerant job.
 
     Each process (rank) creates one manager. A replica group is a set of ranks that join and fail together.
@@ -89,7 +97,7 @@ class Manager(DeprecatedManagerNames):
             values, or with other options of the optimizers. Without `config`, ftkit compares the command line
             instead. See docs/sweeps.md.
         config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
-        min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
+        min_replicas: the minimum number of replica groups for a step.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
         user_data: a few strings that the other members can read with the method `user_data`.
@@ -110,7 +118,6 @@ class Manager(DeprecatedManagerNames):
         state: Mapping[str, StateObject] | None = None,
         config: object = None,
         config_exclude_keys: Iterable[str] = (),
-        min_replica_size: int | None = None,
         transport: Transport | str | None = None,
         user_data: Mapping[str, str] | None = None,
         handle_sigterm: bool = True,
@@ -123,11 +130,10 @@ class Manager(DeprecatedManagerNames):
         choose_log_format(settings)
         install_exit_code()
         check_private_names("torch")
-        least = min_replicas if min_replicas is not None else min_replica_size
         chosen = transport if isinstance(transport, str) else None
         declaration = declare(config, config_exclude_keys)
         self.settings = settings_with_plan(
-            {"min_replicas": least, "transport": chosen, **settings}, declaration
+            {"min_replicas": min_replicas, "transport": chosen, **settings}, declaration
         )
         if (load_state_dict is None) != (state_dict is None):
             raise FtkitError(
@@ -279,7 +285,7 @@ class Manager(DeprecatedManagerNames):
         """
         self._driver.join(may_rehearse=False)
 
-    start_quorum = start_step
+    start_quorum = _removed("start_quorum", "start_step")
 
     def allreduce(
         self, tensor: torch.Tensor, should_quantize: Quantize = False, *, average: bool = True
@@ -548,10 +554,7 @@ class Manager(DeprecatedManagerNames):
         """
         return self._standing.quorum_id
 
-    @property
-    def epoch(self) -> int:
-        """An older name for `quorum_id`. This is not a training epoch (a pass over the dataset)."""
-        return self.quorum_id
+    epoch = _removed("epoch", "quorum_id")
 
     @property
     def version(self) -> Version:

@@ -80,7 +80,6 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
     add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
     add("--default-settings", action="store_true", help="use ftkit's default time limits, not shorter ones")
-    add("--catch-up", action="store_true", help="deprecated; it only lets joiners rehearse")
     add("--lease-ttl", type=int, metavar="S", help="lease TTL in seconds (default: 2)")
     add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
     add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
@@ -184,7 +183,7 @@ def main(argv: list[str] | None = None) -> int:
         timeout=args.timeout,
         settings={
             **(saves if args.audit or args.planned_batch or {"kill-in-save", *TOTAL} & set(kinds) else {}),
-            "rehearse": args.catch_up or bool({*STAGES} & {*kinds}) or not args.default_settings or None,
+            "rehearse": bool({*STAGES} & {*kinds}) or not args.default_settings or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
         },
         etcd_servers=args.etcd_servers,

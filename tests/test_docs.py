@@ -32,8 +32,6 @@ DOCUMENTS = sorted(
     for path in [*ROOT.glob("*.md"), *ROOT.glob("changelog/*.md"), *(ROOT / "docs").rglob("*.md")]
     if "ftkit-demo" not in path.as_posix()
 )
-LISTED = [path for path in DOCUMENTS if not path.read_text(encoding="utf-8").startswith("---\norphan: true")]
-"""The pages that a reader must find. The others only forward the links of earlier releases."""
 RECIPES = sorted(
     path
     for pattern in ("*.sbatch", "*.service", "job*.yaml", "etcd.yaml")
@@ -142,7 +140,7 @@ def test_the_reference_lists_every_event_kind():
     )
 
 
-@pytest.mark.parametrize("path", LISTED, ids=lambda p: p.name)
+@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_an_index_links_to_each_page(path):
     indexes = {"internals": ROOT / "ARCHITECTURE.md", "changelog": ROOT / "CHANGELOG.md"}
     index = indexes.get(path.parent.name, README)
@@ -189,7 +187,7 @@ def headings(path: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", line.lower()).replace(" ", "-") for line in lines}
 
 
-@pytest.mark.parametrize("path", LISTED, ids=lambda p: p.name)
+@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_each_page_is_in_the_menu_of_the_site(path):
     """Readers cannot find a page that is missing from the menu."""
     page = path.relative_to(ROOT).with_suffix("").as_posix()

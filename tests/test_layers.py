@@ -219,7 +219,7 @@ def test_the_runtime_does_not_import_the_loop():
 
 def test_only_the_manager_sees_the_engine():
     """Wrappers and adapters that reach through the engine would depend on every part of the runtime."""
-    allowed = {"ftkit.manager", "ftkit.compat.manager", "ftkit.torchft"}  # The last two extend `Manager`.
+    allowed = {"ftkit.manager", "ftkit.torchft"}  # The last one extends `Manager`.
     wrong = [
         str(path.relative_to(ROOT))
         for path in sources("ftkit", "scripts")
@@ -304,6 +304,7 @@ TOOLKIT = {
     "etcd",
     "groups",
     "keeper",
+    "migrations",
     "telemetry",
 }
 """The packages of ftkit that `Membership` and the process groups may import."""

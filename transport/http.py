@@ -30,7 +30,6 @@ import torch
 
 from transport.api import Progress
 from transport.closing import Closing
-from transport.compat import DeprecatedHTTPNames
 from transport.errors import SourceError, TransportAborted, TransportError
 from transport.joiner.ask import TROUBLE, ask, checked_body
 from transport.joiner.context import FetchSettings
@@ -62,7 +61,7 @@ threads to start.
 """
 
 
-class HTTPTransport(DeprecatedHTTPNames, Closing):
+class HTTPTransport(Closing):
     """Serve and fetch states over HTTP/1.1; see `Transport` for the methods.
 
     Args:

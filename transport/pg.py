@@ -60,7 +60,6 @@ from torch.distributed import ProcessGroup, Work
 
 from transport import gloo, wire
 from transport.api import Progress
-from transport.compat import DeprecatedGroupNames, WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, FetchSettings, Over
@@ -105,7 +104,7 @@ Begin = Callable[[list[torch.Tensor], int, int], Pending]
 """A function that begins a send or a receive, given the tensors, the other rank and the tag."""
 
 
-class Group(DeprecatedGroupNames):
+class Group:
     """A process group and this process's rank in it. All methods are thread-safe.
 
     Args:
@@ -255,7 +254,7 @@ class Group(DeprecatedGroupNames):
             raise Lost(f"a message over the process group failed: {error}") from error
 
 
-class DistributedTransport(WrappingTransport, HTTPTransport):
+class DistributedTransport(HTTPTransport):
     """An `HTTPTransport` that transfers whole states over a process group instead of HTTP when it can.
 
     The sending process and the receiving process must both be members of the group.
@@ -263,17 +262,8 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
 
     _group: Group | None = None
 
-    def configure(
-        self, group: Group | ProcessGroup | None, name: str = "", *, abort: Callable[[], None] | None = None
-    ) -> None:
-        """Set the process group to use for later transfers. With None, all data is sent over HTTP.
-
-        Pass a `Group`, for example from `Group.of`. Passing a torch process group together with `name` and
-        `abort` is deprecated.
-        """
-        if not isinstance(group, Group | None):
-            deprecated("configure(process_group, name)", "pass transport.pg.Group.of(process_group, name)")
-            group = Group.of(group, name, abort=abort, timeout_s=self._timeout_s)
+    def configure(self, group: Group | None) -> None:
+        """Set the group, such as one from `Group.of`, for later transfers. With None, all data uses HTTP."""
         self._group = group
         self.sender = self._send
 

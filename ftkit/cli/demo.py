@@ -56,7 +56,6 @@ exit code: 0 if all checks passed, 1 otherwise.
 _BATCH = 8
 _SMALLER = ("--width", 48, "--layers", 2, "--context", 32, "--batch-size", 4)
 """The sizes for the planned batch. They let one process repeat all steps of the demo in a few seconds."""
-_PLAN_FLAG = "--planned-world-size"
 _CHECKPOINTS = "demo-checkpoints"
 _STEP_S = 0.08
 """The duration of one training step in the demo, in seconds.
@@ -103,16 +102,11 @@ def run(args: argparse.Namespace) -> int:
         old.unlink()
     for name in (_CHECKPOINTS, "etcd/m0"):  # With its old data, etcd would ask for the old checkpoints.
         shutil.rmtree(folder / name, ignore_errors=True)
-    script = args.script or find_script()
-    # A copy of the script from an earlier release has only the shrinking batch.
-    is_planned = not args.local and script.is_file() and _PLAN_FLAG.encode() in script.read_bytes()
-    is_on_gpu = is_planned and not args.shard and _can_share_gpu(args.groups)
-    setup = _setup(args, script, folder, is_planned=is_planned, is_on_gpu=is_on_gpu)
+    is_on_gpu = not (args.local or args.shard) and _can_share_gpu(args.groups)
+    setup = _setup(args, folder, is_on_gpu=is_on_gpu)
     # With --json, standard output is reserved for the JSON object.
     display = open_display(sys.stderr if args.json else sys.stdout, begun)
     display.note(f"starting etcd and {args.groups} replica groups; logs are in {folder}", begun)
-    if not (is_planned or args.local):
-        display.note(f"{script} has no flag {_PLAN_FLAG}, so the weights will not be compared", begun)
     if is_on_gpu:
         display.note(SHARING, begun)
     job = ShownJob(setup, display)
@@ -134,7 +128,7 @@ def run(args: argparse.Namespace) -> int:
             steps = max(map(num_steps, job.history.lineage()), default=0)
             beside = train_in_step(job, steps, _model(args), args.groups * _BATCH)
         weights = None
-        if is_planned and not job.trouble:
+        if not args.local and not job.trouble:
             display.note(
                 "for comparison, training the same steps on one process without faults", time.monotonic()
             )
@@ -162,14 +156,13 @@ def _can_share_gpu(groups: int) -> bool:
     return torch.cuda.is_available() and torch.__version__ >= OLDEST
 
 
-def _setup(
-    args: argparse.Namespace, script: Path, folder: Path, *, is_planned: bool, is_on_gpu: bool
-) -> Setup:
+def _setup(args: argparse.Namespace, folder: Path, *, is_on_gpu: bool) -> Setup:
     """Return the configuration of the demo's training job.
 
     The model is large enough for the loss to fall during the demo.
     """
     ranks = 2 if args.shard else 1
+    plan = ("--planned-world-size", args.groups * ranks, "--float64", *_SMALLER)
     return Setup(
         folder=folder,
         groups=args.groups,
@@ -180,12 +173,12 @@ def _setup(
         shares_gpu=is_on_gpu,
         settings={"checkpoint_dir": str(folder / _CHECKPOINTS), "checkpoint_interval": 2},
         script=(
-            *(script, "--steps", 1_000_000, "--batch-size", _BATCH, *_model(args)),
+            args.script or find_script(),
+            *("--steps", 1_000_000, "--batch-size", _BATCH, *_model(args)),
             *("--step-time", _STEP_S, "--hash-every", 10, "--log-samples", "--log-jsonl", folder / "journal"),
             *(("--shard",) if args.shard else ()),
             *(("--device", "cuda") if is_on_gpu else ()),
-            *(("--sync-every", 10) if args.local else ()),
-            *((_PLAN_FLAG, args.groups * ranks, "--float64", *_SMALLER) if is_planned else ()),
+            *(("--sync-every", 10) if args.local else plan),
         ),
     )
 

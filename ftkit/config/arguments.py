@@ -60,7 +60,6 @@ class SettingArguments(TypedDict, total=False):
     planned_batch: bool | None
     planned_world_size: int | None
     replicated_ranks: bool | None
-    catch_up: bool | None
     digest_every: int | None
     checkpoint_dir: str | PathLike[str] | None
     checkpoint_every: int | None

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from functools import cache
 
-UNTOLD = "0.6.0 or older"
-"""The releases that do not tell their version to the other nodes of their group."""
-
 
 @cache
 def release() -> str:
@@ -17,8 +14,8 @@ def release() -> str:
 
 
 def describe_mix(one: str, its_release: str, other: str, other_release: str) -> str:
-    """Return the error for two parts of a group that have different releases. "" means an untold release."""
+    """Return the error for two parts of a group that have different releases."""
     return (
-        f"{one} has ftkit {its_release or UNTOLD}, but {other} has ftkit {other_release or UNTOLD}; "
+        f"{one} has ftkit {its_release or '(unknown)'}, but {other} has ftkit {other_release}; "
         "install the same release on all nodes of the group"
     )

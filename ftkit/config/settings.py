@@ -17,7 +17,6 @@ import socket
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ftkit.compat.settings import DeprecatedSettingsNames
 from ftkit.config import values
 from ftkit.config.addresses import GLOO_INTERFACES, AddressRule
 from ftkit.config.checks import clashes
@@ -85,7 +84,7 @@ def _setting(
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
-class Settings(DeprecatedSettingsNames):
+class Settings:
     """The resolved and validated settings of one process.
 
     Create them with `Settings.resolve`. All times are in seconds.
@@ -322,11 +321,6 @@ class Settings(DeprecatedSettingsNames):
         "shard it",
         values.read_bool,
         shown="detected",
-    )
-    catch_up: bool | None = _setting(
-        "deprecated; true logs a warning, and its only effect is that a spare may wait longer than "
-        "`quorum_timeout`",
-        values.read_bool,
     )
     digest_every: int = _setting(
         "number of steps between two comparisons of the replicas' states; a replica that differs receives "

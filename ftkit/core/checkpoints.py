@@ -26,7 +26,7 @@ _ALONE = 2
 _NOTICE = -1
 """A replica with a preemption notice sends this in place of "no failure".
 
-The maximum has this value only if all members send it, so a release that does not know it never sees it.
+The maximum has this value only if all members send it.
 """
 
 AUTO = "auto"

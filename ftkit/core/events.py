@@ -30,7 +30,6 @@ from ftkit.core.model import (
     Ticket,
     Version,
 )
-from ftkit.core.protocol import common_revision
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
 """The name of one kind of etcd key of a job.
@@ -424,11 +423,6 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag="offer"):
 
     quorum: Quorum
     records: Mapping[str, Record]
-
-    @property
-    def revision(self) -> int:
-        """The revision of the protocol that all members use in this quorum (invariant I22)."""
-        return common_revision(record.protocol for record in self.records.values())
 
 
 class AbortWork(msgspec.Struct, frozen=True, tag="abort"):

@@ -39,8 +39,6 @@ extra time then counts as lost.
 """
 NUM_FIELDS = len(CAUSES) + 2
 """The number of integers in which `TimeAccount.numbers` encodes the goodput totals for an all-reduce."""
-IDLE_SINCE = 1
-"""The first revision of the protocol that exchanges the idle passes. Earlier ones have one integer less."""
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
@@ -265,7 +263,7 @@ class TimeAccount:
             self._highest = step
         return 0.0 if disruption is None else excess_s
 
-    def numbers(self, rank: int, revision: int = IDLE_SINCE) -> list[int]:
+    def numbers(self, rank: int) -> list[int]:
         """Encode this replica's totals of productive and lost time as integers for a MAX all-reduce.
 
         The all-reduce should select the totals of the replica with the most consecutive steps, because that
@@ -273,8 +271,6 @@ class TimeAccount:
         that grows with the number of consecutive steps. The lowest `rank` wins a tie.
         """
         values = [*(int(seconds * 1e3) for seconds in self._seconds), self._highest]
-        if revision < IDLE_SINCE:
-            del values[_IDLE]
         if not self.is_open:
             return [0] * len(values)
         streak = min(self._streak, _LONGEST_STREAK)
@@ -288,8 +284,6 @@ class TimeAccount:
         """
         if reduced[0] != own[0]:
             *millis, self._highest = [word & _VALUE for word in reduced]
-            if len(reduced) < NUM_FIELDS:
-                millis.insert(_IDLE, int(self._seconds[_IDLE] * 1e3))
             self._seconds = [value / 1e3 for value in millis]
             self.is_open = True
 

@@ -17,7 +17,6 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from ftkit.core.exits import Failure
-from ftkit.core.protocol import UNSTATED, Protocol
 from ftkit.migrations import failure_of
 
 T = TypeVar("T")
@@ -177,14 +176,14 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence."""
     command: str = ""
-    """The script's hyperparameters, as `state_tuning` gives them. Earlier releases hash the arguments."""
+    """The script's hyperparameters, as `state_tuning` gives them."""
     last_holder_of: Version | None = None
     """The newest state, if only this replica holds it and its script has been too busy to request a quorum.
 
     No quorum starts from an older state meanwhile (invariant I16).
     """
-    protocol: Protocol = UNSTATED
-    """The protocol of the replica's trainers; see `protocol.py`."""
+    protocol: int = msgspec.field(default=0, name="schema")
+    """The protocol version of the replica's trainers, or 0 if they state none."""
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -366,10 +365,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The settings that all replicas of a job must agree on. They are stored in the etcd key `config`."""
 
     schema: int = 1
-    """The protocol version (`SCHEMA`) of the replica that created the job.
-
-    Releases with protocol version 1 did not store this field.
-    """
+    """The protocol version of the replica that created the job."""
     min_replicas: int = 1
     max_replicas: int = 0
     expected_replicas: int = 0
@@ -394,9 +390,9 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the members have a `snapshot_dir`."""
     planned_batch: bool = False
     plan: int = 0
-    """The number of planned ranks with `planned_batch`. ftkit 0.8.0 stores none."""
+    """The number of planned ranks with `planned_batch`."""
     token_sha256: str = ""
-    """The hash of the job's token. It is empty if an earlier release has stored the token itself."""
+    """The hash of the job's token."""
     fingerprint: str = ""
     """A hash of the parameter names, shapes and dtypes of the first member's model."""
     layout: tuple[str, ...] = ()

@@ -1,9 +1,8 @@
 """Serve the dashboard's page and data over HTTP.
 
-`/` is the page, `/state.json` is the job's current state, which the page polls every second, and `/events`
-streams the same state. `/metrics` is for Prometheus, `/livez` is for probes, and `/healthz` tells whether
-etcd answers. The server answers only GET and HEAD, handles one request per connection and keeps no client
-state.
+`/` is the page, and `/state.json` is the job's current state, which the page polls every second. `/metrics`
+is for Prometheus, `/livez` is for probes, and `/healthz` tells whether etcd answers. The server answers only
+GET and HEAD, handles one request per connection and keeps no client state.
 
 The page's script inserts data only as text, never as markup. A Content Security Policy enforces this, blocks
 all other scripts, and restricts requests to the dashboard itself.
@@ -61,12 +60,6 @@ class DashboardServer(http.server.ThreadingHTTPServer):
 
     def __init__(self, host: str, port: int, feed: JobFeed, names: Iterable[str] = ()) -> None:
         self.feed = feed
-        self.closed = threading.Event()
-        self.streams = threading.Semaphore(MAX_THREADS // 2)
-        """A semaphore that limits the number of open `/events` connections.
-
-        Each such connection occupies a thread. The limit keeps threads available for other requests.
-        """
         self.guard = Guard((*names, *(() if is_address(host) else (host,))))
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -88,7 +81,6 @@ class DashboardServer(http.server.ThreadingHTTPServer):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.closed.set()
         self.shutdown()
         self.server_close()
 
@@ -122,7 +114,6 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         )
         routes = {
             "/state.json": self._send_state,
-            "/events": self._send_events,
             "/metrics": self._send_metrics,
             "/healthz": self._send_health,
         }
@@ -137,7 +128,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._send(b"ok\n", "text/plain; charset=utf-8")
         else:
             self.send_error(
-                HTTPStatus.NOT_FOUND, "the routes are /, /state.json, /events, /metrics, /healthz and /livez"
+                HTTPStatus.NOT_FOUND, "the routes are /, /state.json, /metrics, /healthz and /livez"
             )
 
     do_HEAD = do_GET  # noqa: N815
@@ -150,16 +141,12 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    def _state(self) -> bytes | None:
-        view = self.server.feed.view()
-        return None if view is None else msgspec.json.encode({"at": time.time(), "board": view})
-
     def _send_state(self) -> None:
-        state = self._state()
-        if state is None:
+        view = self.server.feed.view()
+        if view is None:
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_READ)
         else:
-            self._send(state, "application/json")
+            self._send(msgspec.json.encode({"at": time.time(), "board": view}), "application/json")
 
     def _send_metrics(self) -> None:
         try:
@@ -179,24 +166,6 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             body |= {"job": view.job, "health": view.health, "problem": view.problem}
         status = HTTPStatus.SERVICE_UNAVAILABLE if body["etcd_error"] else HTTPStatus.OK
         self._send(msgspec.json.encode(body), "application/json", status)
-
-    def _send_events(self) -> None:
-        """Stream the job's status once a second as server-sent events, until either side disconnects."""
-        if not self.server.streams.acquire(blocking=False):
-            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, "too many event streams are open")
-            return
-        try:
-            self.send_response(HTTPStatus.OK)
-            self.send_header("Content-Type", "text/event-stream; charset=utf-8")
-            self.send_header("X-Accel-Buffering", "no")  # a reverse proxy would otherwise buffer the stream
-            self.end_headers()
-            while self.command != "HEAD":
-                state = self._state()
-                self.wfile.write(b"event: alive\ndata:\n\n" if state is None else b"data: %s\n\n" % state)
-                if self.server.closed.wait(1.0):
-                    break
-        finally:
-            self.server.streams.release()
 
     def end_headers(self) -> None:
         """Add the security and cache headers to every response."""

@@ -26,7 +26,6 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp, Work
 
-from ftkit.compat.groups import DeprecatedGroupNames
 from ftkit.errors import Aborted, ConfigError, GroupError
 from ftkit.groups import sockets
 from ftkit.groups.rendezvous import Attempt
@@ -68,7 +67,7 @@ class AnyQuorum(Protocol):
         """Call `callback` with the reason, on another thread, when the quorum ends or if it has ended."""
 
 
-class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
+class ProcessGroup(Closing, ABC):
     """A process group whose members can change.
 
     One collective may take up to `timeout_s` seconds. The same limit can be passed as `timeout` instead,

@@ -207,11 +207,8 @@ def _new_loops(before: set[int]) -> list[int]:
 
 def _create(hostname: str, interface: str) -> Any:
     chosen = {"interface": interface} if interface else {"hostname": hostname}
-    try:
-        # Lazy connections would be opened in the middle of a step.
-        return dist.ProcessGroupGloo.create_device(**chosen, lazy_init=False)
-    except TypeError:  # torch before 2.8 always connects eagerly.
-        return dist.ProcessGroupGloo.create_device(**chosen)
+    # Lazy connections would be opened in the middle of a step.
+    return dist.ProcessGroupGloo.create_device(**chosen, lazy_init=False)
 
 
 class _LinkStore(Store):
@@ -328,8 +325,6 @@ class ProcessGroupGloo(ProcessGroup):
             devices.extend(_make_device(host, name) for name in self._agree_on_interfaces(attempt))
             attempt.check()
             store = _LinkStore(attempt.link)
-            if attempt.size > 2:
-                attempt.link.set(f"confirms/{attempt.rank}", b"")
         torch_devices = [device.torch_device for device in devices]
         backend = gloo_backend(store, attempt.rank, attempt.size, torch_devices, self.timeout_s)
         for device in devices:
@@ -360,17 +355,13 @@ class ProcessGroupGloo(ProcessGroup):
 def _wait_for_peers(attempt: Attempt) -> None:
     """Wait until all ranks have connected. If this rank closed its group earlier, they would all fail.
 
-    A rank of ftkit 0.7 does not confirm its connections. The others announce that they will, before gloo
-    publishes their address, which this rank has read by now. A lost store is no failure, because its host may
-    have left after all ranks had connected.
+    A lost store is no failure, because its host may have left after all ranks had connected.
     """
     link = attempt.link
-    ranks = range(attempt.size)
     with suppress(GroupError, RuntimeError):
         link.set(f"connected/{attempt.rank}", b"")
-        for rank in ranks:
-            if rank != attempt.rank and link.has(f"confirms/{rank}"):
-                link.get(f"connected/{rank}")
+        for rank in range(attempt.size):
+            link.get(f"connected/{rank}")
 
 
 def _fds(devices: list[_Device]) -> list[int]:

@@ -81,7 +81,7 @@ class ParameterServer(ABC):
     # Private names begin with two underscores, because subclasses add attributes of their own.
     def __init__(self, port: int, store_port: int = 0) -> None:
         bind, self.__host = Settings.resolve(group_rank=0, group_world_size=1).address_rule.find()
-        self.__authorizations = _authorizations()
+        self.__authorization = _authorization()
         self.__is_closed = False
         self.__strangers: dict[socket.socket, None] = {}
         """The connections whose request has not been answered, oldest first."""
@@ -119,7 +119,7 @@ class ParameterServer(ABC):
         url = urlsplit(address)
         try:
             with closing(http.client.HTTPConnection(url.netloc, timeout=group.timeout_s)) as connection:
-                connection.request("GET", url.path, headers={"Authorization": _authorizations()[0]})
+                connection.request("GET", url.path, headers={"Authorization": _authorization()})
                 with connection.getresponse() as response:
                     if response.status != 200:
                         raise http.client.HTTPException(response.reason)
@@ -158,9 +158,8 @@ class ParameterServer(ABC):
         with suppress(OSError, http.client.HTTPException), sock, sock.makefile("rb") as request:
             is_valid = request.readline(net.MAX_GREETING).split()[:2] == [b"GET", _PATH.encode()]
             theirs = http.client.parse_headers(request).get("Authorization", "")
-            if all(
-                ours and not hmac.compare_digest(ascii(theirs), ascii(ours)) for ours in self.__authorizations
-            ):
+            ours = self.__authorization
+            if ours and not hmac.compare_digest(ascii(theirs), ascii(ours)):
                 sock.sendall(b"HTTP/1.0 401 FTKIT_TOKEN differs from the server's\r\n\r\n")
             elif not is_valid:
                 sock.sendall(f"HTTP/1.0 400 the only request is GET {_PATH}\r\n\r\n".encode())
@@ -191,12 +190,8 @@ class ParameterServer(ABC):
             self.__store.keep_only(self.__sessions)
 
 
-def _authorizations() -> list[str]:
-    """Return the HTTP headers that show `FTKIT_TOKEN`, or one empty string if no token is set.
-
-    A client sends the first, which does not reveal the token. Clients before release 0.4 send the second.
-    """
+def _authorization() -> str:
+    """Return the HTTP header that proves `FTKIT_TOKEN` without revealing it, or "" if no token is set."""
     token = (given("token", {}) or "").encode()
     # HMAC replaces a long key by its SHA-256, which the job's config shows. The prefix prevents that.
-    secrets = (hmac.digest(b"parameter server " + token, b"", "sha256"), token)
-    return [f"Bearer {secret.hex()}" for secret in secrets] if token else [""]
+    return f"Bearer {hmac.digest(b'parameter server ' + token, b'', 'sha256').hex()}" if token else ""

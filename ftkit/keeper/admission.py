@@ -16,7 +16,7 @@ from ftkit.config.token import HOW_TO_SET
 from ftkit.core.experiment import IN_EARLIER_TRAINING
 from ftkit.core.layout import first_difference
 from ftkit.core.model import JobConfig, Policy, Record
-from ftkit.core.protocol import SCHEMA, name_version
+from ftkit.core.protocol import HOW_TO_UPGRADE, PROTOCOL
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode, read
@@ -33,10 +33,6 @@ _AGREED = (
 _SET_OR_NOT = {"planned_batch": "planned_batch", "checkpoints": "checkpoint_dir", "snapshots": "snapshot_dir"}
 
 _OTHER_TOKEN = "this replica's token differs from the one that the job was started with"
-_STORED_TOKEN = "an earlier release has started the job without FTKIT_TOKEN, and keeps its token in etcd"
-
-_PLANNED_OFFSET = 100
-"""What `planned_batch` adds to the config's version. ftkit 0.7 ignores that setting, but not the version."""
 
 _MAX_LAYOUT_BYTES = 400_000
 """The size limit for the model layout in the config, because an etcd request is limited to 1.5 MB.
@@ -76,7 +72,7 @@ def own_config(
     A `group_world_size` of 0 allows groups with different numbers of ranks.
     """
     return JobConfig(
-        schema=SCHEMA + _PLANNED_OFFSET * planned_batch,
+        schema=PROTOCOL,
         min_replicas=policy.min_replicas,
         max_replicas=policy.max_replicas,
         expected_replicas=policy.expected_replicas,
@@ -99,17 +95,10 @@ def _digest(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def _version(config: JobConfig) -> int:
-    return config.schema - _PLANNED_OFFSET * config.planned_batch
-
-
 def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Describe the first setting in which a group differs from its job, or return None if they match."""
-    if _version(ours) != _version(theirs):
-        return (
-            f"this replica uses {name_version(_version(ours))}, but the job uses "
-            f"{name_version(_version(theirs))}"
-        )
+    if ours.schema != theirs.schema:
+        return f"this replica uses protocol version {ours.schema}, but the job uses version {theirs.schema}"
     for name, setting in _SET_OR_NOT.items():  # These come first, because planned_batch sets max_replicas.
         if getattr(ours, name) != getattr(theirs, name):
             where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
@@ -122,7 +111,7 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
     if ours.token_sha256 != theirs.token_sha256:
-        return _OTHER_TOKEN if theirs.token_sha256 else _STORED_TOKEN
+        return _OTHER_TOKEN
     if ours.fingerprint and theirs.fingerprint and ours.fingerprint != theirs.fingerprint:
         found = first_difference(ours.layout, theirs.layout)
         return None if found is None else f"the model differs: {found}"
@@ -163,7 +152,7 @@ class Admission:
         self._takeover = takeover
         self._experiments: Experiments | None = None
         self.notice_s = notice_s
-        """The setting `sigterm_notice`. A predecessor of an earlier release does not say that it has one."""
+        """The setting `sigterm_notice`. A predecessor may not yet have said that it is leaving."""
         self.is_member = False
         """Whether this group has already registered itself in etcd as a member of the job.
 
@@ -218,8 +207,7 @@ class Admission:
             elif kv is not None and theirs is not None:
                 differs = None if self.is_member else difference(self._config, theirs)
                 if differs is None:
-                    if theirs.token_sha256:  # Otherwise an earlier release has written it.
-                        self._config = theirs
+                    self._config = theirs
                     return Admitted(kv.mod_revision, token)
                 if self._others():
                     if self._etcd.get(self._keys.config) != kv:  # That member has just replaced the config.
@@ -234,11 +222,8 @@ class Admission:
                 return Admitted(written.revision, token)
 
     def _advice(self, differs: str, theirs: JobConfig) -> str:
-        if _version(theirs) != _version(self._config) or differs == _STORED_TOKEN:
-            return (
-                "Install the job's ftkit release on this host. To upgrade the job instead, write a "
-                "checkpoint, stop all replicas, and start them all with the new release"
-            )
+        if theirs.schema != self._config.schema:
+            return HOW_TO_UPGRADE
         if differs == _OTHER_TOKEN:
             return (
                 "Give it the job's FTKIT_TOKEN, or choose another job name. Without that variable, each "

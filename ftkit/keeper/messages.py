@@ -19,7 +19,6 @@ from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.experiment import Experiment
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Run, Version
-from ftkit.core.protocol import UNSTATED, Protocol
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
 
@@ -110,8 +109,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
     A replacement keeper takes the number from here.
     """
-    protocol: Protocol = UNSTATED
-    """The rank's protocol. A replacement keeper may come from a release that has been installed since."""
+    protocol: int = msgspec.field(default=0, name="schema")
+    """The protocol version of the rank. A replacement keeper may be of a release that was installed later."""
 
 
 NAME_WILL_BE_FREE = "waiting for the exit of its predecessor"

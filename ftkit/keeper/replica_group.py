@@ -95,7 +95,7 @@ class ReplicaGroup:
             user_data=first.user_data,
             training=first.run.training,
             command=state_tuning(first.experiment),
-            protocol=min(hello.protocol for hello in self.hellos.values()),
+            protocol=first.protocol,
         )
         offered = [h.running for h in self.hellos.values() if h.running is not None]
         running = max(offered, key=lambda quorum: quorum.id, default=None)

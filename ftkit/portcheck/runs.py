@@ -204,7 +204,6 @@ class PortCheck:
             "min_replicas": self.groups,
             "expected_replicas": self.groups,
             "copy_ahead": None,
-            "catch_up": False,
         }
 
     def _command(self, plan: RunPlan, folder: Path, env: dict[str, str]) -> list[object]:

@@ -202,7 +202,7 @@ class Bootstrap:
                 f"rank {settings.group_rank} of {settings.replica_id} cannot read what rank 0 has sent; give "
                 "all ranks the same FTKIT_TOKEN"
             ) from None
-        theirs = store.get(f"{key}/release").decode() if store.check([f"{key}/release"]) else ""
+        theirs = store.get(f"{key}/release").decode()
         if theirs != release():
             raise ConfigError(describe_mix(f"rank {settings.group_rank}", release(), "rank 0", theirs))
         kind = tuple[str, KeeperAddress, tuple[int, str]]

@@ -180,7 +180,7 @@ def record_job(release, etcd):
     script = "--steps 8 --width 16 --layers 1 --text-bytes 20000 --log-samples --hash-every 2 --step-time 1"
     with tempfile.TemporaryDirectory() as scratch, Etcd(EtcdSettings(endpoints=(etcd.url,))) as client:
         flags = f"--groups 2 --min-replicas 2 --job stored --etcd {etcd.url} --checkpoint-dir checkpoints"
-        train = [ROOT / "scripts/train_lm.py", *script.split(), "--log-jsonl", release / "journal"]
+        train = [ROOT / "examples/train_lm.py", *script.split(), "--log-jsonl", release / "journal"]
         with subprocess.Popen([*FTKIT, "launch", *flags.split(), "--", *train], cwd=scratch) as job:
             is_over = False
             while not is_over:

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.algorithms.amp import GradScaler
+from ftkit.etcd.embedded import EtcdServer
 
 SIZE, BATCH, EPOCHS = 24, 4, 2
 SAVE_AT = 8
@@ -282,10 +283,6 @@ KINDS = {
 
 def record(folder, kinds):
     """Store each program's checkpoint, and what this release makes of it when it resumes."""
-    try:
-        from ftkit.etcd.embedded import EtcdServer
-    except ImportError:
-        from ftkit.keeper.embedded import EtcdServer
     with tempfile.TemporaryDirectory() as scratch, EtcdServer(data_dir=Path(scratch, "etcd")) as etcd:
         os.chdir(scratch)
         for kind in kinds:

@@ -25,8 +25,8 @@ def seconds(ledger):
     return {"productive": totals.productive_s, **totals.lost_s}
 
 
-def exchange(*ledgers, revision=1):
-    ballots = [ledger.numbers(rank, revision) for rank, ledger in enumerate(ledgers)]
+def exchange(*ledgers):
+    ballots = [ledger.numbers(rank) for rank, ledger in enumerate(ledgers)]
     reduced = [max(numbers) for numbers in zip(*ballots, strict=True)]
     for ledger, ballot in zip(ledgers, ballots, strict=True):
         ledger.adopt(ballot, reduced)
@@ -95,14 +95,12 @@ def test_idle_passes_are_not_productive():
     )
 
 
-@pytest.mark.parametrize(("revision", "idle"), [(1, {"idle_passes": 0.5}), (0, {})])
-def test_a_joiner_gets_the_idle_passes_unless_the_quorum_has_an_earlier_release(revision, idle):
-    """Release 0.8.0 exchanges eight integers, of which the last two are the productive time and the step."""
+def test_a_joiner_gets_the_idle_passes():
     survivor, joiner = running(3), TimeAccount()
     survivor.add(5, 2.0, idle_s=0.5)
-    assert len(survivor.numbers(0, revision)) == (NUM_FIELDS if revision else 8)
-    exchange(joiner, survivor, revision=revision)
-    assert seconds(joiner) == {"productive": 4.5, **idle}
+    assert len(survivor.numbers(0)) == NUM_FIELDS
+    exchange(joiner, survivor)
+    assert seconds(joiner) == {"productive": 4.5, "idle_passes": 0.5}
     assert joiner.totals(1, "", 0.0).highest == 5
 
 

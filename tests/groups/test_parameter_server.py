@@ -13,7 +13,6 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -225,7 +224,7 @@ def test_the_server_follows_the_settings_for_the_address_and_the_token(start, mo
             server.new_session(server.address())
 
 
-def test_a_client_does_not_send_the_token_but_a_released_client_may(start, monkeypatch) -> None:
+def test_a_client_does_not_send_the_token(start, monkeypatch) -> None:
     monkeypatch.setenv("FTKIT_TOKEN", token := "a secret of this test")
     server, sent, send = start(), [], http.client.HTTPConnection.send
     monkeypatch.setattr(
@@ -235,10 +234,6 @@ def test_a_client_does_not_send_the_token_but_a_released_client_may(start, monke
     assert b"Bearer" in sent[0]
     assert token.encode() not in sent[0]
     assert token.encode().hex().encode() not in sent[0]
-    with closing(http.client.HTTPConnection(urlsplit(server.address()).netloc, timeout=30)) as released:
-        released.request("GET", "/new_session", headers={"Authorization": f"Bearer {token.encode().hex()}"})
-        with released.getresponse() as response:
-            assert response.status == 200
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MOST_STRANGERS", 2), ("GREETING_S", 0.5)])

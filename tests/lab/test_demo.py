@@ -135,20 +135,6 @@ def test_the_demo_fails_unless_the_weights_are_shown_to_be_equal(
     assert reason in failed["detail"]
 
 
-@pytest.mark.extended
-def test_a_script_without_the_planned_batch_runs_and_the_demo_says_what_it_leaves_out(
-    demo: Demo, tmp_path: Path
-) -> None:
-    """Like the script of release 0.8.0, this one refuses the flag, and has the shrinking batch."""
-    script = edited_script(tmp_path, '"--planned-world-size",', '"--x", dest="planned_world_size",')
-    script.write_text(script.read_text().replace("--planned-world-size", ""))
-    for _ in range(2):  # A folder may be used again.
-        run: Running = demo(*CALM, "--script", script, "--out", tmp_path / "out")
-        assert run.wait(LONG_S) == 0, run.text
-    assert json.loads(run.out[0])["weights"] is None
-    assert "the weights will not be compared" in run.text
-
-
 @pytest.mark.long
 def test_a_group_of_two_ranks_with_a_sharded_model_is_frozen_once(demo: Demo, tmp_path: Path) -> None:
     run: Running = demo("--json", "--shard", "--no-kill", "--seconds", 4, "--out", tmp_path / "out")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.config.release import UNTOLD, release
+from ftkit.config.release import release
 from ftkit.core.exits import Failure, Kind
 from ftkit.keeper.status_pipe import Alone, Exiting, GroupWaits, Position, Trains
 from ftkit.launcher.group_start import LAST_REPORT_S, RANKS_GRACE_S
@@ -172,7 +172,7 @@ def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
     assert (first.exit.code, "quorum_timeout" in first.exit.why) == (1, True)
 
 
-@pytest.mark.parametrize(("told", "named"), [("", UNTOLD), (" with ftkit 9.1", "9.1")])
+@pytest.mark.parametrize(("told", "named"), [("", "(unknown)"), (" with ftkit 9.1", "9.1")])
 def test_nodes_with_different_releases_exit_and_name_both(told, named):
     """Their ranks would crash at each start, because they share one keeper."""
     first, other = (machine(n, nodes=2, **RUN) for n in range(2))

@@ -10,7 +10,7 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.core.model import JobConfig, Policy
-from ftkit.core.protocol import SCHEMA
+from ftkit.core.protocol import PROTOCOL
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError, JobMismatch, Left, NameInUse, QuorumTimeout
 from ftkit.etcd import lease
 from ftkit.etcd.client import Etcd, Put
@@ -133,7 +133,7 @@ def test_a_member_with_other_settings_is_refused(join):
 
 def test_a_training_job_is_never_taken_over_even_while_no_replica_runs(join, etcd, job):
     """Its replicas may be restarting, and a new quorum would delete the record of its end."""
-    config = encode(JobConfig(schema=SCHEMA))
+    config = encode(JobConfig(schema=PROTOCOL))
     etcd.put(JobKeys(job).config, config)
     with pytest.raises(JobMismatch, match="is a training job"):
         join("a")

@@ -20,7 +20,7 @@ from ftkit.lab.processes import keepers_of
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
-TRAIN_LM = Path(__file__).parents[2] / "scripts" / "train_lm.py"
+TRAIN_LM = Path(__file__).parents[2] / "examples" / "train_lm.py"
 
 
 SAMPLES = torch.utils.data.TensorDataset(torch.randn(20, 4), torch.randn(20, 2))

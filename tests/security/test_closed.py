@@ -112,7 +112,7 @@ def test_what_a_joiner_sends_to_one_address_opens_no_other():
             source.fetch([other.address], "v", None, deadline_s=30)
         with pytest.raises(TokenRefused, match="refused the token"):
             other.fetch([source.address], "v", None, deadline_s=30)
-        sent = "token"  # A released client sends the token itself.
+        sent = "token"  # A client such as curl sends the token itself.
         assert other.fetch([source.address], "v", None, deadline_s=30) == [1]
 
 

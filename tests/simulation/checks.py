@@ -18,7 +18,6 @@ from tests.simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
 from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from ftkit.core.protocol import Protocol
     from tests.simulation.replica import Job
     from tests.simulation.trainer import Process, Trainer
 
@@ -50,8 +49,6 @@ class Checks:
         self.starts: dict[tuple[object, ...], tuple[Version, int]] = {}
         self.held: dict[tuple[int, object], dict[str, dict[int, int]]] = {}
         """The states that the members of a quorum held at their comparison, by replica id and rank."""
-        self.protocols: dict[tuple[str, str], Protocol] = {}
-        """The protocol of each start of each replica."""
         self.has_drifted = False
         self.given_up: dict[int, set[str]] = {}
         self.num_quorums = 0
@@ -184,9 +181,6 @@ class Checks:
         if entry is None or entry.incarnation != trainer.incarnation:
             raise Violation("I2", f"{trainer.name} entered quorum {quorum.id}, which does not name it")
         self.lived.setdefault((quorum.id, quorum.members), Lived(quorum))
-        revision = trainer.revisions[quorum.id, quorum.members]
-        if revision != min(self.protocols[entry[:2]].revision for entry in quorum.members):
-            raise Violation("I22", f"{trainer.name} uses revision {revision} in quorum {quorum.id}")
         if trainer.place == 0 and trainer.trainer.is_restored and not plan.heals:
             self._lacks_nothing(trainer, quorum)
         if not plan.heals and trainer.version != plan.version:

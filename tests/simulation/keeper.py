@@ -19,7 +19,6 @@ from ftkit.core.ending import merge_ends
 from ftkit.core.failures import failure_after_training
 from ftkit.core.hang import HangAction, HangDetector
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
-from ftkit.core.protocol import Protocol
 from ftkit.core.quorum import quorum_id
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
@@ -207,7 +206,7 @@ class Keeper:
         else:
             self.work()
 
-    def hear_hello(self, place: int, running: Quorum | None, protocol: Protocol) -> None:
+    def hear_hello(self, place: int, running: Quorum | None) -> None:
         """Handle the connection of a rank."""
         if self.alive:
             hello = Hello(
@@ -217,7 +216,6 @@ class Keeper:
                 transport="",
                 running=running,
                 run=RUN,
-                protocol=protocol,
             )
             self.group.joined(hello)
             if self.group.complete:

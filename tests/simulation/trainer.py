@@ -10,13 +10,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
-from zlib import crc32
 
 from ftkit.core import events as ev
 from ftkit.core.drift import digest_of
 from ftkit.core.hang import PATIENCE, Activity
 from ftkit.core.model import BROKEN, Quorum, Record, Version
-from ftkit.core.protocol import SCHEMA, Protocol
 from ftkit.core.rank import Phase, Rank
 from tests.simulation.group import Group
 from tests.simulation.world import Pipe, Violation
@@ -60,9 +58,6 @@ class Trainer:
         self.replica, self.world, self.name = replica, replica.world, replica.name
         self.incarnation = incarnation
         self.record = Record(replica_id=self.name, incarnation=incarnation, host=f"host-{self.name}")
-        self.protocol = Protocol(SCHEMA, crc32(f"{self.world.seed} {self.name} {incarnation}".encode()) % 3)
-        """Each restart may install a newer or an older release."""
-        replica.job.checks.protocols[self.name, incarnation] = self.protocol
         self.alive, self.frozen = True, False
         self.holds_gil = False
         """Whether a hung thread keeps all other threads from running."""
@@ -220,8 +215,6 @@ class Process:
         self._mail: Quorum | None = None
         """An offer that arrived while this rank was in another quorum, or was about to request one."""
         self._offered = 0
-        self.revisions: dict[tuple[object, ...], int] = {}
-        """The revision of the protocol in each quorum that this rank has been offered."""
         self._met = True
         """Whether the rendezvous of the last quorum has completed."""
         self._open = False
@@ -322,9 +315,7 @@ class Process:
     def connect(self, keeper: Keeper) -> None:
         """Introduce this rank to a keeper, and resend the messages that were sent since the last offer."""
         self._to_keeper = Pipe(self.world)
-        self._to_keeper.send(
-            keeper.hear_hello, self.place, self.rank.quorum or self._last, self.trainer.protocol
-        )
+        self._to_keeper.send(keeper.hear_hello, self.place, self.rank.quorum or self._last)
         for message in self._said.values():
             self._to_keeper.send(keeper.hear_rank, self.place, message)
 
@@ -341,7 +332,6 @@ class Process:
         if not self.trainer.alive:
             return
         if isinstance(effect, ev.Offer):
-            self.revisions[effect.quorum.id, effect.quorum.members] = effect.revision
             self._on_offer(effect.quorum)
         elif isinstance(effect, ev.AbortWork):
             self.fail(effect.why, quorum_id=effect.quorum_id, left_out=effect.left_out)

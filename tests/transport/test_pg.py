@@ -16,7 +16,7 @@ import pytest
 import torch
 from torch._C._distributed_c10d import TCPStore
 
-from tests.support.gloo_members import CHUNK, Group, Job, member_of, size_of, state
+from tests.support.gloo_members import CHUNK, Job, member_of, size_of, state
 from tests.timing import limit
 from transport import HTTPTransport, Progress, TransportAborted, TransportTimeout, pg
 
@@ -281,11 +281,3 @@ def test_small_tensors_take_little_memory_however_many_there_are(
     here.publish(many)
     assert_same(here.fetch([torch.zeros(60_000) for _ in many]), many)
     assert pg.SHARED <= here.groups[0].most_bytes <= most < size_of(many) / 2
-
-
-def test_the_released_name_cut_still_aborts_a_group() -> None:
-    aborted = []
-    group = pg.Group(Group(None), "g", rank=0, size=2, abort=lambda: aborted.append(True))
-    with pytest.deprecated_call():
-        group.cut()
-    assert (group.ended, aborted) == (True, [True])

@@ -19,7 +19,6 @@ from transport.joiner import paced, present
 from transport.joiner.link import Link
 from transport.source import publication, routes
 from transport.state import destination, staging, sums
-from transport.state.manifest import checksum
 
 KB = 1 << 10
 
@@ -182,19 +181,6 @@ def test_joiners_that_lack_a_part_can_fetch_together(make_transport, assert_same
         thread.join()
     for into in intos:
         assert_same(into, state)
-
-
-def test_the_cached_checksums_of_an_old_program_do_not_spoil_a_snapshot(make_transport, assert_same):
-    state, into = adapted()
-    original = {name: tensor.clone() for name, tensor in state.items()}
-    source = make_transport()
-    with pytest.deprecated_call():
-        source.known = lambda memory, chunk: [checksum([memory.numpy().data])]
-    source.publish("v", state, snapshot=True)
-    state["3.base"][0] += 1
-    into["3.base"][0] += 1
-    make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True)
-    assert_same(into, original)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,6 @@ from typing import Any, Final
 import msgspec
 import torch
 
-from transport.compat import DeprecatedEncodedNames, deprecated
 from transport.errors import MalformedState
 from transport.state.dense import dense_size, from_dense, is_dense, places, read_dense
 from transport.state.destination import Destination
@@ -53,7 +52,7 @@ releases do not know this key. They reject such a file instead of misreading it.
 """
 
 
-class Encoded(DeprecatedEncodedNames):
+class Encoded:
     """A state that is ready to be sent or written to a file.
 
     It consists of a description of the state (the manifest) and the bytes of the tensors. Those bytes are not
@@ -86,14 +85,12 @@ class Encoded(DeprecatedEncodedNames):
         """Return the header of the safetensors file: length, JSON and padding."""
         return file_header(self.manifest)
 
-    def views(self, start: int, end: int, reader: object = None) -> Iterator[memoryview]:
+    def views(self, start: int, end: int) -> Iterator[memoryview]:
         """Yield bytes `start` to `end` of the encoded tensor data as memoryviews, in order.
 
         Device memory is copied to the host in pieces. Each piece is valid only until the same thread requests
         the next piece.
         """
-        if reader is not None:
-            deprecated("the argument `reader` of Encoded.views", "omit the argument, which has no effect")
         if self.on_cpu:
             yield from slices(self.manifest.blocks, self._views, start, end)
             return

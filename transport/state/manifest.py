@@ -99,8 +99,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     version: str = ""
-    shard: str = "state"
-    """An unused field, kept for compatibility with programs that read the first release's manifests."""
     size: int
     """The number of bytes in the data section."""
     chunk: int

@@ -82,8 +82,6 @@ class FinalCheck(Feature):
         All members may have changed some, because a script may clamp a weight after each step.
         """
         quorums = self._quorums
-        if quorums.revision < 1:
-            return set()
         own = msgspec.json.encode((quorums.settings.replica_id, self._weights.num_changed()))
         changed: Counter[str] = Counter()
         for part in quorums.connections.votes.all_gather(own):

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from ftkit.core.goodput import IDLE_SINCE, NUM_FIELDS, Disruption, Loads, TimeAccount, Totals
+from ftkit.core.goodput import NUM_FIELDS, Disruption, Loads, TimeAccount, Totals
 from ftkit.core.model import Quorum
 from ftkit.core.stragglers import (
     WINDOW,
@@ -182,7 +182,7 @@ class Meter(Feature):
         own = self._own.numbers(
             plan.replica_rank, len(quorum.members), fraction=fraction, veto=not drains or self._policy.objects
         )
-        return self._ledger.numbers(votes.rank, quorums.revision) + own
+        return self._ledger.numbers(votes.rank) + own
 
     def _group_times(self) -> list[int]:
         """Return one number for this rank's time of loading data and computing in the current step.
@@ -273,7 +273,7 @@ class Meter(Feature):
             self._report_at = 0.0
         elif self._inner is None:
             self._own.add(data_s + compute_s, data_s, data_s + compute_s + wait_s)
-        idle_s = loads.idle_s(data_s + compute_s, work_s) if self._quorums.revision >= IDLE_SINCE else 0.0
+        idle_s = loads.idle_s(data_s + compute_s, work_s)
         if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size, idle_s):
             lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
         if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
@@ -326,12 +326,11 @@ class Meter(Feature):
         self._policy.restart()
 
     def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
-        num_fields = NUM_FIELDS - (self._quorums.revision < IDLE_SINCE)
-        self._ledger.adopt(sent, reduced[:num_fields])
+        self._ledger.adopt(sent, reduced[:NUM_FIELDS])
         if self._ledger.is_open and not self._is_agreed:
             self._is_agreed = True
             self._report_at = 0.0
-        window = read_window(reduced[num_fields:], quorum.members)
+        window = read_window(reduced[NUM_FIELDS:], quorum.members)
         if window is None:
             return
         if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.

@@ -117,13 +117,6 @@ class CopyAhead(Feature):
         """The stages that all ranks of this replica have chosen for its join."""
         self.result: Copy | None = None
         """The copy that this rank has loaded."""
-        if self._settings.catch_up and not self._settings.group_rank:
-            logger.warning(
-                "catch_up (FTKIT_CATCH_UP) is deprecated, because catching up has been removed. A joiner "
-                "heals while the members wait. A spare waits outside the quorum, without a time limit "
-                "while this setting is true, and heals when it is needed. Remove the setting, and raise "
-                "quorum_timeout if the job has spares"
-            )
 
     def copy(self, *, may_rehearse: bool = True) -> Copy | None:
         """Copy and load the state of a training replica. Return None if that is impossible or does not pay.

@@ -19,7 +19,7 @@ from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
-from ftkit.core.protocol import PROTOCOL, name_version
+from ftkit.core.protocol import HOW_TO_UPGRADE, PROTOCOL
 from ftkit.core.rank import Phase
 from ftkit.core.role import RoleEvent
 from ftkit.core.status import GroupStatus
@@ -137,8 +137,6 @@ class Quorums:
         """The replicas that this rank has reported as unreachable, until its next successful rendezvous."""
         self.quorum: Quorum | None = None
         """The quorum that this rank last connected to. These replicas contribute to the current step."""
-        self.revision = PROTOCOL.revision
-        """The revision of the protocol in this rank's latest quorum; see `core/protocol.py`."""
         self._holder_seen_at = -math.inf
         self._prepared_id = 0
         """The id of the newest planned quorum for which `_meet_ahead` has done its work."""
@@ -370,7 +368,7 @@ class Quorums:
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
             self.progress.mark(StepPhase.WAITING)
             rank.give_step_up()
-        begun = reported = counted_from = time.monotonic()
+        begun = reported = time.monotonic()
         asked: float | None = None
         unreached: tuple[str, ...] = ()
         version = rank.version
@@ -391,15 +389,13 @@ class Quorums:
                 asked = now
                 version = rank.version
                 unreached = self._want(offered)
-            if self.settings.catch_up and mailbox.waiting.startswith(ev.SPARE):
-                counted_from = now  # This setting promises a spare for as long as the job trains.
             limit = self._quorum_timeout_s
             if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
-                served_s = max(0.0, self._holder_seen_at - counted_from)
+                served_s = max(0.0, self._holder_seen_at - begun)
                 limit = min(limit, served_s + self.settings.takeover_after)
             if rank.leaving:
                 return
-            left = (counted_from + limit if until is None else until) - now
+            left = (begun + limit if until is None else until) - now
             if left <= 0:
                 if until is None and rank.version == BROKEN:
                     raise HealError(
@@ -456,7 +452,7 @@ class Quorums:
         if can_resume is None:
             self.progress.mark(StepPhase.CONFIGURING)
         with self.waiting():
-            self._adopt_protocol(self.offers[quorum.id])
+            self._check_protocol(self.offers[quorum.id])
             form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
             if not quorum.after:  # no member is training, and gradients may already be waiting
                 form()
@@ -486,25 +482,19 @@ class Quorums:
             level = logging.INFO if speaks else logging.DEBUG
             logger.log(level, text, quorum.id, len(quorum.members), names, quorum.reason)
 
-    def _adopt_protocol(self, offer: ev.Offer) -> None:
-        """Use the quorum's revision of the protocol, or refuse a member with another version.
+    def _check_protocol(self, offer: ev.Offer) -> None:
+        """Refuse a member with another version of the protocol.
 
         `Admission` normally refuses such a member, but it cannot do so just after etcd has lost its data.
         """
         for name, record in offer.records.items():
-            if record.protocol.version != PROTOCOL.version:
-                why = (
-                    f"{name} uses {name_version(record.protocol.version)}, but {self.settings.replica_id} "
-                    f"uses {name_version(PROTOCOL.version)}. Install the same release on all hosts"
-                )
+            if record.protocol != PROTOCOL:
+                me = self.settings.replica_id
+                why = f"{me} uses protocol version {PROTOCOL}, but {name} does not. {HOW_TO_UPGRADE}"
                 if self.rank.trains_since is not None:  # This replica may hold the only copy of the state.
                     raise GroupError(why)
                 self.departure.give_up(JobMismatch, why)
                 raise JobMismatch(why)
-        if offer.revision != self.revision and not self.settings.group_rank:
-            text = "quorum %d uses revision %d of the protocol, the newest that all its members have"
-            logger.info(text, offer.quorum.id, offer.revision)
-        self.revision = offer.revision
 
     def rehearse_in(self, expected: Quorum | None) -> None:
         """Present the `expected` quorum to the script without connecting to it. None ends the rehearsal."""

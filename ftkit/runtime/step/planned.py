@@ -42,8 +42,8 @@ class PlannedBatch(Feature):
             settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
         )
         """Whether the setting is on, and a step may lack one of the planned replicas."""
-        self.shares_logs = False
-        """Whether the adapters exchange their logged values in this step. A peer of ftkit 0.8.0 does not."""
+        self.shares_logs = self.may_lack
+        """Whether the adapters exchange their logged values."""
         self.in_part = False
         """Whether a part is running in such a job."""
         self.in_trial = False
@@ -60,8 +60,6 @@ class PlannedBatch(Feature):
         self.has_stray_pass = False
         """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
         self._has_seen_skip = False
-        self._shares_skips = False
-        """Whether all members have a release that can agree to average late."""
         self.averages_late = False
         """Whether the members have agreed to average after a loop over the parts, and not in the own part.
 
@@ -76,12 +74,9 @@ class PlannedBatch(Feature):
         """Whether a rank with only one part must try out an absence now."""
         return self.may_lack and not (self.seed.is_settled or self._skips_trial)
 
-    def begin_step(self, revision: int) -> None:
-        """Reset the record for a new step, whose members all have this revision of the protocol."""
+    def begin_step(self) -> None:
+        """Reset the record for a new step."""
         self.loads = Loads()
-        self.shares_logs = self.may_lack and revision > 0
-        self._shares_skips = self.may_lack and revision > 1
-        self.averages_late &= self._shares_skips
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
 
     def note_skip(self) -> bool:
@@ -90,11 +85,11 @@ class PlannedBatch(Feature):
         Return False if that cannot explain why the ranks have sent different gradients.
         """
         self._has_seen_skip |= self.may_lack
-        return self._shares_skips and not self.averages_late
+        return self.may_lack and not self.averages_late
 
     def opening_ballot(self) -> Poll | None:
         """Return whether this rank knows of a skipped backward pass."""
-        return Poll([int(self._has_seen_skip)], self._read_opening) if self._shares_skips else None
+        return Poll([int(self._has_seen_skip)], self._read_opening) if self.may_lack else None
 
     def _read_opening(self, reduced: Sequence[int]) -> None:
         self.averages_late = bool(reduced[0])

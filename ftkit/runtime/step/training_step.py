@@ -269,7 +269,7 @@ class TrainingStep:
         previous_weight = self._weight
         previous_members = self.begun_by
         self.passes.begin()
-        self.passes.planned.begin_step(self.quorums.revision)
+        self.passes.planned.begin_step()
         self.drops = Drops(self.passes)
         self.begun_by = self.takers = self.quorums.members()
         self._features.call(Feature.on_begin)

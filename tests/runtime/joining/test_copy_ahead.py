@@ -155,25 +155,6 @@ def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):
     assert received(spare, "healed") < LARGE + SMALL
 
 
-@pytest.mark.parametrize("copies", [1, pytest.param(0, marks=pytest.mark.extended)])
-@pytest.mark.usefixtures("changed_command")
-def test_the_spare_of_a_program_that_sets_catch_up_waits_for_as_long_as_the_job_trains(site, copies):
-    """Such a spare used to follow the steps inside the quorum, where `quorum_timeout` does not apply."""
-    site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_MIN_REPLICAS": "2", "FTKIT_CATCH_UP": "1"}
-    source, victim = training(site, site.start_all(2))
-    site.env |= {"FTKIT_COPY_AHEAD": str(copies), "FTKIT_REHEARSE": "0"}
-    site.train_with(IMPATIENT.format(script=site.trainer))
-    spare = site.start("spare", "--seed", 1)
-    site.wait(lambda: spare.stderr().count("still waiting") > 1, "the spare to outlast its limit", [spare])
-    assert not spare.commits()
-    victim.signal(signal.SIGKILL)
-    joined(site, [source, spare], 2)
-    assert [one.stderr().count("catch_up (FTKIT_CATCH_UP) is deprecated") for one in (source, spare)] == [
-        1,
-        1,
-    ]
-
-
 @pytest.mark.extended
 @pytest.mark.usefixtures("changed_command")
 def test_a_spare_that_has_copied_exits_cleanly_when_the_job_finishes(site):

@@ -28,7 +28,7 @@ def manager(looks: threading.Semaphore, monkeypatch: pytest.MonkeyPatch) -> Iter
     monkeypatch.setenv("FTKIT_ALONE", "1")
     with ftkit.Manager(handle_sigterm=False, timeout=10_000) as manager:
         manager.register_state({"counts": {}})
-        manager.start_quorum()
+        manager.start_step()
         assert manager.should_commit()
         deadline = time.monotonic() + 20
         while looks.acquire(timeout=0.5):

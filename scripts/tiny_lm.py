@@ -1,1 +1,0 @@
-../examples/tiny_lm.py

@@ -1,1 +1,0 @@
-../examples/train_clip.py

@@ -1,0 +1,26 @@
+import ftkit
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+data = torch.linspace(-1, 1, 1600).unsqueeze(1)
+sampler = DistributedSampler(data)
+loader = DataLoader(data, 16, sampler=sampler)
+model = torch.nn.Linear(1, 2)
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
+progress = {"samples": 0}
+manager = ftkit.Manager(state={"progress": progress})
+model, optimizer, loader, scheduler = ftkit.prepare(
+    manager, model, optimizer, loader, scheduler
+)
+
+for epoch in manager.epochs(100):
+    sampler.set_epoch(epoch)
+    for batch in loader:
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+    scheduler.step()
+    progress["samples"] += len(data)
