@@ -10,7 +10,6 @@ ftkit launch --groups 2 -- examples/finetuning.py --model distilbert/distilgpt2
 import argparse
 from pydoc_data.topics import topics
 
-from ftkit.transformers import FtkitCallback  # ftkit
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -20,10 +19,10 @@ from transformers import (
     set_seed,
 )
 
+from ftkit.transformers import FtkitCallback  # ftkit
+
 parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-parser.add_argument(
-    "--model", help="a pretrained model: its name on the Hub, or a folder"
-)
+parser.add_argument("--model", help="a pretrained model: its name on the Hub, or a folder")
 args = parser.parse_args()
 
 set_seed(1)

@@ -8,11 +8,12 @@ The planned batch does not apply, because the members average weights with each 
 
 import sys
 
-import ftkit
 import torch
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+import ftkit
 from ftkit.config import Settings
 from ftkit.errors import GroupError
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from transport import HTTPTransport, TransportError
 
 if len(sys.argv) not in (2, 3):
@@ -22,12 +23,8 @@ device = "cuda" if torch.cuda.is_available() else "cpu"
 model = torch.nn.Linear(8, 1, device=device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 weights = parameters_to_vector(model.parameters()).detach()
-vector_to_parameters(
-    weights, model.parameters()
-)  # The parameters are now views of `weights`.
-received = torch.empty_like(
-    weights
-)  # A transfer that fails halfway must not reach the model.
+vector_to_parameters(weights, model.parameters())  # The parameters are now views of `weights`.
+received = torch.empty_like(weights)  # A transfer that fails halfway must not reach the model.
 
 
 def catch_up(quorum, step):
@@ -37,23 +34,12 @@ def catch_up(quorum, step):
     source, version = list(quorum.members)[all_steps.argmax()], str(quorum.id)
     if source == name:
         transport.publish(version, {"weights": weights}, snapshot=True)
-        print(
-            f"quorum {version}: serving {weights.sum():.6f} to {group.size} members",
-            flush=True,
-        )
+        print(f"quorum {version}: serving {weights.sum():.6f} to {group.size} members", flush=True)
     elif step == 0:
         quorum.on_end(lambda why: transport.abort(version))
-        transport.fetch(
-            [quorum.members[source]["url"]],
-            version,
-            {"weights": received},
-            deadline_s=60,
-        )
+        transport.fetch([quorum.members[source]["url"]], version, {"weights": received}, deadline_s=60)
         weights.copy_(received)
-        print(
-            f"quorum {version}: starting from {weights.sum():.6f} of {source}",
-            flush=True,
-        )
+        print(f"quorum {version}: starting from {weights.sum():.6f} of {source}", flush=True)
     return int(all_steps.max())
 
 
@@ -65,10 +51,7 @@ def train(step):
     optimizer.step()
     if group.size > 1:
         distance = 1 + step % (group.size - 1)
-        target, source = (
-            (group.rank + distance) % group.size,
-            (group.rank - distance) % group.size,
-        )
+        target, source = (group.rank + distance) % group.size, (group.rank - distance) % group.size
         group.exchange(send={target: weights}, recv={source: received}).wait()
         weights.lerp_(received, 0.5)
     if (step + 1) % 100 == 0:
@@ -79,9 +62,7 @@ settings, step = Settings.resolve(), 0
 if settings.token is None:
     sys.exit("set FTKIT_TOKEN to the same secret for all members")
 with (
-    HTTPTransport(
-        token=settings.token, bind=settings.bind, advertise=settings.advertise
-    ) as transport,
+    HTTPTransport(token=settings.token, bind=settings.bind, advertise=settings.advertise) as transport,
     (ftkit.ProcessGroupNCCL if device == "cuda" else ftkit.ProcessGroupGloo)() as group,
     ftkit.Membership(name, {"url": transport.address}, job="gossip") as membership,
 ):

@@ -11,10 +11,11 @@ A replica can then join before any update, so sample from a frozen copy in `stat
 if `manager.current_step() == number * UPDATES`.
 """
 
-import ftkit  # ftkit
 import torch
 from torch import nn
 from torch.distributions import Categorical
+
+import ftkit  # ftkit
 
 ROUNDS, UPDATES = 10, 4
 DIGITS, PROMPTS, ANSWERS, CLIP = 10, 32, 8, 0.2
@@ -43,9 +44,7 @@ for number in manager.steps(ROUNDS, count="iterations"):  # ftkit
 
     for _ in range(UPDATES):
         optimizer.zero_grad()
-        ratio = (
-            Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs
-        ).exp()
+        ratio = (Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs).exp()
         clipped = ratio.clamp(1 - CLIP, 1 + CLIP)
         (-torch.min(ratio * advantages, clipped * advantages).mean()).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)

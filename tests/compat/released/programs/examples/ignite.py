@@ -7,13 +7,9 @@ import sys
 from pathlib import Path
 
 # This file has the name of the package that it imports.
-sys.path[:] = [
-    folder
-    for folder in sys.path
-    if Path(folder).resolve() != Path(__file__).resolve().parent
-]
+sys.path[:] = [folder for folder in sys.path if Path(folder).resolve() != Path(__file__).resolve().parent]
 
-import ftkit
+# ruff: noqa: E402
 import ignite.engine
 import torch
 from ignite.engine import Events, create_supervised_evaluator
@@ -21,6 +17,8 @@ from ignite.handlers import EarlyStopping, PiecewiseLinear
 from ignite.metrics import Accuracy
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import ftkit
 
 
 class Engine(ignite.engine.Engine):
@@ -53,11 +51,7 @@ class Engine(ignite.engine.Engine):
     def run(self, data, max_epochs=1):
         """Train on a prepared loader until the job has completed `max_epochs`, and return the state."""
         state = self.state
-        state.dataloader, state.max_epochs, state.epoch_length = (
-            data,
-            max_epochs,
-            len(data),
-        )
+        state.dataloader, state.max_epochs, state.epoch_length = data, max_epochs, len(data)
         self.should_terminate = self.should_terminate_single_epoch = False
         self.fire_event(Events.STARTED)
         for epoch in self.manager.epochs(max_epochs):
@@ -109,14 +103,10 @@ class Engine(ignite.engine.Engine):
         self._has_failed = True
 
     def terminate_epoch(self, *args, **kwargs):
-        raise NotImplementedError(
-            "a replica that joins cannot tell where the epoch ends; shorten the loader"
-        )
+        raise NotImplementedError("a replica that joins cannot tell where the epoch ends; shorten the loader")
 
     def interrupt(self):
-        raise NotImplementedError(
-            "the peers would wait for this replica; use terminate() instead"
-        )
+        raise NotImplementedError("the peers would wait for this replica; use terminate() instead")
 
 
 def main():
@@ -144,12 +134,8 @@ def main():
 
         trainer = Engine(manager, train_step)
         evaluator = create_supervised_evaluator(model, {"accuracy": Accuracy()})
-        schedule = PiecewiseLinear(
-            optimizer, "lr", [(0, 0.0), (len(loader), 0.3), (6 * len(loader), 0.0)]
-        )
-        stopping = EarlyStopping(
-            3, lambda engine: engine.state.metrics["accuracy"], trainer
-        )
+        schedule = PiecewiseLinear(optimizer, "lr", [(0, 0.0), (len(loader), 0.3), (6 * len(loader), 0.0)])
+        stopping = EarlyStopping(3, lambda engine: engine.state.metrics["accuracy"], trainer)
         trainer.keep(schedule=schedule, stopping=stopping)
         trainer.add_event_handler(Events.ITERATION_STARTED, schedule)
         evaluator.add_event_handler(Events.COMPLETED, stopping)

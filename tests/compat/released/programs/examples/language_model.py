@@ -5,11 +5,12 @@ pip install '.[local]'; ftkit launch --groups 2 -- examples/language_model.py
 
 from pydoc_data.topics import topics
 
-import ftkit  # ftkit
 import torch
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
+
+import ftkit  # ftkit
 
 EPOCHS, LENGTH, WIDTH = 1, 32, 64
 
@@ -35,23 +36,13 @@ class Model(nn.Module):
 
     def __init__(self, num_letters: int) -> None:
         super().__init__()
-        self.letters, self.places = (
-            nn.Embedding(num_letters, WIDTH),
-            nn.Embedding(LENGTH, WIDTH),
-        )
-        layer = nn.TransformerEncoderLayer(
-            WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True
-        )
-        self.layers, self.head = (
-            nn.TransformerEncoder(layer, 2),
-            nn.Linear(WIDTH, num_letters),
-        )
+        self.letters, self.places = nn.Embedding(num_letters, WIDTH), nn.Embedding(LENGTH, WIDTH)
+        layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True)
+        self.layers, self.head = nn.TransformerEncoder(layer, 2), nn.Linear(WIDTH, num_letters)
 
     def forward(self, letters: torch.Tensor) -> torch.Tensor:
         hidden = self.letters(letters) + self.places.weight
-        return self.head(
-            self.layers(hidden, nn.Transformer.generate_square_subsequent_mask(LENGTH))
-        )
+        return self.head(self.layers(hidden, nn.Transformer.generate_square_subsequent_mask(LENGTH)))
 
 
 torch.manual_seed(0)
@@ -68,9 +59,7 @@ for epoch in manager.epochs(EPOCHS):  # ftkit
     for batch in loader:
         optimizer.zero_grad()
         for letters, following in ftkit.parts(batch):  # ftkit
-            loss = functional.cross_entropy(
-                model(letters).flatten(0, 1), following.flatten()
-            )
+            loss = functional.cross_entropy(model(letters).flatten(0, 1), following.flatten())
             loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()

@@ -15,8 +15,4 @@ with ftkit.Membership(name, {"url": url}, job="peers") as membership:
     while True:
         quorum = membership.wait(after=quorum)
         urls = {peer: data["url"] for peer, data in quorum.members.items()}
-        print(
-            f"quorum {quorum.id}: {urls}",
-            "(I lead)" if quorum.rank == 0 else "",
-            flush=True,
-        )
+        print(f"quorum {quorum.id}: {urls}", "(I lead)" if quorum.rank == 0 else "", flush=True)

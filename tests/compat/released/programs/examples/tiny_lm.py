@@ -11,9 +11,7 @@ from torch.nn import functional
 
 def read_text(limit: int) -> torch.Tensor:
     """Return at most `limit` bytes of English and Python text from the standard library."""
-    text = "\n".join(
-        pydoc_data.topics.topics[name] for name in sorted(pydoc_data.topics.topics)
-    ).encode()
+    text = "\n".join(pydoc_data.topics.topics[name] for name in sorted(pydoc_data.topics.topics)).encode()
     for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
         if len(text) >= limit:
             break
@@ -42,9 +40,7 @@ class Block(nn.Module):
         self.heads = heads
         self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
         self.qkv, self.project = nn.Linear(width, 3 * width), nn.Linear(width, width)
-        self.mlp = nn.Sequential(
-            nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
-        )
+        self.mlp = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Map (batch, context, width) to the same shape."""
@@ -64,9 +60,7 @@ class LanguageModel(nn.Module):
         super().__init__()
         self.bytes = nn.Embedding(256, width)
         self.places = nn.Parameter(0.02 * torch.randn(context, width))
-        self.blocks = nn.Sequential(
-            *(Block(width, max(1, width // 32)) for _ in range(layers))
-        )
+        self.blocks = nn.Sequential(*(Block(width, max(1, width // 32)) for _ in range(layers)))
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 256)
 
     def forward(self, batch: torch.Tensor) -> torch.Tensor:

@@ -30,16 +30,17 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-import ftkit
 import torch
 import torch.distributed as dist
-from ftkit.errors import ConfigError, Left
 from tiny_lm import LanguageModel, Windows, read_text
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, StackDataset
+
+import ftkit
+from ftkit.errors import ConfigError, Left
 
 BACKENDS = {"cpu": "gloo", "cuda": "nccl"}
 
@@ -48,99 +49,32 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     """Read the command line."""
     examples = __doc__.split("\n\n")
     parser = argparse.ArgumentParser(
-        description=examples[0],
-        epilog=examples[1],
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        description=examples[0], epilog=examples[1], formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add(
-        "--steps",
-        type=int,
-        default=2000,
-        help="train until this many steps are committed (default: 2000)",
-    )
-    add(
-        "--epochs",
-        type=int,
-        help="stop after this many passes over the text (default: no limit)",
-    )
-    add(
-        "--batch-size",
-        type=int,
-        default=16,
-        help="samples per rank and step (default: 16)",
-    )
+    add("--steps", type=int, default=2000, help="train until this many steps are committed (default: 2000)")
+    add("--epochs", type=int, help="stop after this many passes over the text (default: no limit)")
+    add("--batch-size", type=int, default=16, help="samples per rank and step (default: 16)")
     add(
         "--planned-world-size",
         type=int,
         metavar="N",
         help="batches per step; recommended (default: FTKIT_PLANNED_WORLD_SIZE, or else the shrinking batch)",
     )
-    add(
-        "--width",
-        type=int,
-        default=128,
-        help="size of the hidden states (default: 128)",
-    )
-    add(
-        "--layers",
-        type=int,
-        default=4,
-        help="number of transformer blocks (default: 4)",
-    )
+    add("--width", type=int, default=128, help="size of the hidden states (default: 128)")
+    add("--layers", type=int, default=4, help="number of transformer blocks (default: 4)")
     add("--context", type=int, default=64, help="context length in bytes (default: 64)")
-    add(
-        "--text-bytes",
-        type=int,
-        default=4_000_000,
-        help="bytes of text to read (default: 4000000)",
-    )
+    add("--text-bytes", type=int, default=4_000_000, help="bytes of text to read (default: 4000000)")
     add("--lr", type=float, default=2e-3, help="peak learning rate (default: 2e-3)")
-    add(
-        "--warmup",
-        type=int,
-        default=20,
-        help="warmup steps before the cosine decay (default: 20)",
-    )
-    add(
-        "--decay-steps",
-        type=int,
-        help="step at which the cosine decay ends (default: --steps)",
-    )
-    add(
-        "--seed",
-        type=int,
-        default=0,
-        help="seed of weights and data, equal on all replicas (default: 0)",
-    )
-    add(
-        "--min-replicas",
-        type=int,
-        help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]",
-    )
-    add(
-        "--shard",
-        action="store_true",
-        help="split the model over the ranks of its group (FSDP2)",
-    )
-    add(
-        "--device",
-        choices=("cpu", "cuda"),
-        default="cpu",
-        help="cuda uses GPU LOCAL_RANK (default: cpu)",
-    )
+    add("--warmup", type=int, default=20, help="warmup steps before the cosine decay (default: 20)")
+    add("--decay-steps", type=int, help="step at which the cosine decay ends (default: --steps)")
+    add("--seed", type=int, default=0, help="seed of weights and data, equal on all replicas (default: 0)")
+    add("--min-replicas", type=int, help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]")
+    add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
+    add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses GPU LOCAL_RANK (default: cpu)")
     add("--fp16", action="store_true", help="compute in float16, with loss scaling")
-    add(
-        "--float64",
-        action="store_true",
-        help="compute in float64, to compare the weights of two runs",
-    )
-    add(
-        "--threads",
-        type=int,
-        default=1,
-        help="torch threads; groups on a host share its cores (default: 1)",
-    )
+    add("--float64", action="store_true", help="compute in float64, to compare the weights of two runs")
+    add("--threads", type=int, default=1, help="torch threads; groups on a host share its cores (default: 1)")
     add(
         "--checkpoint",
         type=Path,
@@ -148,13 +82,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         help="save to DIR/latest.pt and resume from it, with the shrinking batch; with the planned batch, "
         "use `ftkit launch --checkpoint-dir` or FTKIT_CHECKPOINT_DIR instead",
     )
-    add(
-        "--checkpoint-every",
-        type=int,
-        default=200,
-        metavar="N",
-        help="save every N steps (default: 200)",
-    )
+    add("--checkpoint-every", type=int, default=200, metavar="N", help="save every N steps (default: 200)")
     add(
         "--eval-every",
         type=int,
@@ -163,88 +91,32 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         help="evaluate every N steps and at the end (default: 100; 0: never)",
     )
     add(
-        "--log-jsonl",
-        type=Path,
-        metavar="DIR",
-        help="append a JSON line per step and event to a file in DIR",
+        "--log-jsonl", type=Path, metavar="DIR", help="append a JSON line per step and event to a file in DIR"
     )
-    add(
-        "--log-samples",
-        action="store_true",
-        help="also log the indices of the samples of each step",
-    )
-    add(
-        "--hash",
-        action="store_true",
-        help="print a SHA-256 of parameters and optimizer state at the end",
-    )
-    add(
-        "--hash-every",
-        type=int,
-        default=0,
-        metavar="N",
-        help="log a SHA-256 every N steps (default: never)",
-    )
-    add(
-        "--sync-every",
-        type=int,
-        metavar="H",
-        help="train locally for H steps between averages (DiLoCo)",
-    )
-    add(
-        "--fragments",
-        type=int,
-        default=1,
-        metavar="P",
-        help="average 1/P of the model at a time",
-    )
-    add(
-        "--sync-delay",
-        default="0",
-        metavar="STEPS",
-        help="steps to train during an average, or `any`",
-    )
-    add(
-        "--quantize",
-        choices=("int8", "int4"),
-        help="wire format of averages (default: float32)",
-    )
-    add(
-        "--step-time",
-        type=float,
-        default=0.0,
-        metavar="S",
-        help="minimum seconds per step",
-    )
+    add("--log-samples", action="store_true", help="also log the indices of the samples of each step")
+    add("--hash", action="store_true", help="print a SHA-256 of parameters and optimizer state at the end")
+    add("--hash-every", type=int, default=0, metavar="N", help="log a SHA-256 every N steps (default: never)")
+    add("--sync-every", type=int, metavar="H", help="train locally for H steps between averages (DiLoCo)")
+    add("--fragments", type=int, default=1, metavar="P", help="average 1/P of the model at a time")
+    add("--sync-delay", default="0", metavar="STEPS", help="steps to train during an average, or `any`")
+    add("--quantize", choices=("int8", "int4"), help="wire format of averages (default: float32)")
+    add("--step-time", type=float, default=0.0, metavar="S", help="minimum seconds per step")
     args = parser.parse_args(argv)
     if args.shard and args.checkpoint:
-        parser.error(
-            "--checkpoint writes whole models; docs/sharding.md shows how to save shards"
-        )
+        parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
     if args.fp16 and (args.shard or args.sync_every or args.checkpoint or args.float64):
-        parser.error(
-            "--fp16 cannot be combined with --shard, --sync-every, --checkpoint or --float64"
-        )
+        parser.error("--fp16 cannot be combined with --shard, --sync-every, --checkpoint or --float64")
     if is_planned(args) and (args.sync_every or args.checkpoint):
-        parser.error(
-            "a planned world size cannot be combined with --sync-every or --checkpoint"
-        )
+        parser.error("a planned world size cannot be combined with --sync-every or --checkpoint")
     return args
 
 
 def is_planned(args: argparse.Namespace) -> bool:
     """Return whether the script's flag or the launcher has set a plan."""
-    return args.planned_world_size is not None or bool(
-        os.environ.get("FTKIT_PLANNED_WORLD_SIZE")
-    )
+    return args.planned_world_size is not None or bool(os.environ.get("FTKIT_PLANNED_WORLD_SIZE"))
 
 
-def train(
-    args: argparse.Namespace,
-    model: nn.Module,
-    training: Dataset,
-    held_out: torch.Tensor,
-) -> None:
+def train(args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor) -> None:
     """Train with the planned batch. The weights depend neither on faults nor on the number of replicas."""
     # ftkit: the manager finds the other groups. Each step trains on one batch for each planned rank.
     manager = ftkit.Manager(
@@ -253,23 +125,12 @@ def train(
         etcd=which_etcd(),
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-    if (
-        args.shard
-    ):  # ftkit: torch's fully_shard, plus gradient averaging over the groups
-        dist.init_process_group(
-            BACKENDS[args.device]
-        )  # It spans only this replica group.
-        ftkit.fully_shard(
-            manager,
-            model,
-            units=model.blocks,
-            mesh=init_device_mesh(args.device, (ranks,)),
-        )
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
+        dist.init_process_group(BACKENDS[args.device])  # It spans only this replica group.
+        ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
     adam, schedule = optimizer_of(args, model)
     scaler = torch.amp.GradScaler(args.device, enabled=args.fp16)
-    numbered = StackDataset(
-        range(len(training)), training
-    )  # The journal lists the samples' numbers.
+    numbered = StackDataset(range(len(training)), training)  # The journal lists the samples' numbers.
     sampler = DistributedSampler(numbered, ranks, rank, seed=args.seed, drop_last=True)
     loader = DataLoader(numbered, args.batch_size, sampler=sampler, drop_last=True)
     # ftkit: a group that joins receives the state of these objects
@@ -279,39 +140,25 @@ def train(
 
     global_batch = args.batch_size * manager.planned_world_size
     if len(training) < global_batch:
-        raise ConfigError(
-            f"a step needs {global_batch} samples, but the text has only {len(training)}"
-        )
-    total = (
-        args.steps
-        if args.epochs is None
-        else min(args.steps, args.epochs * len(loader))
-    )
+        raise ConfigError(f"a step needs {global_batch} samples, but the text has only {len(training)}")
+    total = args.steps if args.epochs is None else min(args.steps, args.epochs * len(loader))
     batches = (batch for _ in itertools.count() for batch in loader)
     log = Steps(args, manager, model, adam, held_out)
     log.begin(training=len(training), global_batch=global_batch)
     try:
-        for _ in manager.steps(
-            total
-        ):  # ftkit: begins at the job's step, and repeats a step that has failed
+        for _ in manager.steps(total):  # ftkit: begins at the job's step, and repeats a step that has failed
             batch = next(batches)
             optimizer.zero_grad()
             samples = []
-            for numbers, text in ftkit.parts(
-                batch
-            ):  # ftkit: this rank's share of the planned batches
+            for numbers, text in ftkit.parts(batch):  # ftkit: this rank's share of the planned batches
                 with torch.autocast(args.device, torch.float16, enabled=args.fp16):
                     loss = replica(text.to(args.device))
                 scaler.scale(loss).backward()
-                if (
-                    manager.iteration_counts()
-                ):  # ftkit: the first step tries out an extra batch
+                if manager.iteration_counts():  # ftkit: the first step tries out an extra batch
                     samples += numbers.tolist()
             log.drew(samples)
             scaler.unscale_(optimizer)
-            ftkit.clip_grad_norm_(
-                manager, model.parameters(), 1.0
-            )  # ftkit: one norm for all shards
+            ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: one norm for all shards
             scaler.step(optimizer)
             scaler.update()
             schedule.step()
@@ -325,18 +172,12 @@ class Journal:
 
     def __init__(self, folder: Path | None, manager: ftkit.Manager, rank: int) -> None:
         self.file = -1
-        self.head: dict[str, object] = {
-            "replica": manager.replica_id,
-            "rank": rank,
-            "pid": os.getpid(),
-        }
+        self.head: dict[str, object] = {"replica": manager.replica_id, "rank": rank, "pid": os.getpid()}
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             path = folder / f"{manager.replica_id}.{rank}.jsonl"
             self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-            os.write(
-                self.file, b"\n"
-            )  # The previous process may have been killed in the middle of a line.
+            os.write(self.file, b"\n")  # The previous process may have been killed in the middle of a line.
 
     def write(self, type: str, **content: object) -> None:
         """Append a line, timestamped with the monotonic clock that all processes of a host share."""
@@ -345,9 +186,7 @@ class Journal:
             os.write(self.file, json.dumps(line).encode() + b"\n")
 
 
-def digest(
-    optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: bool = False
-) -> str:
+def digest(optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: bool = False) -> str:
     """Return the SHA-256 of this rank's parameters and optimizer state, which is equal on all replicas.
 
     With `whole`, shards are gathered first, so that groups with different numbers of ranks get the same hash.
@@ -365,17 +204,12 @@ def digest(
 
 def which_etcd() -> str | None:
     """Return "embedded" if etcd is needed but none is configured or listening at the default address."""
-    if any(
-        os.environ.get(name, "").strip()
-        for name in ("FTKIT_ETCD", "ETCDCTL_ENDPOINTS", "FTKIT_ALONE")
-    ):
+    if any(os.environ.get(name, "").strip() for name in ("FTKIT_ETCD", "ETCDCTL_ENDPOINTS", "FTKIT_ALONE")):
         return None
     try:
         socket.create_connection(("127.0.0.1", 2379), timeout=1.0).close()
     except OSError:
-        print(
-            "FTKIT_ETCD is not set and no etcd answers on this machine: starting one (embedded)"
-        )
+        print("FTKIT_ETCD is not set and no etcd answers on this machine: starting one (embedded)")
         return "embedded"
     return None
 
@@ -384,18 +218,14 @@ def optimizer_of(
     args: argparse.Namespace, model: nn.Module
 ) -> tuple[torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]:
     """Return the optimizer and its learning rate schedule: a linear warmup followed by cosine decay."""
-    optimizer = torch.optim.AdamW(
-        model.parameters(), lr=args.lr, weight_decay=0.05, fused=True
-    )
+    optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, weight_decay=0.05, fused=True)
     decay = max(args.decay_steps or args.steps, args.warmup + 1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer,
         lambda step: (
             min(1.0, (step + 1) / args.warmup)
             if step < args.warmup
-            else 0.55
-            + 0.45
-            * math.cos(math.pi * min(1.0, (step - args.warmup) / (decay - args.warmup)))
+            else 0.55 + 0.45 * math.cos(math.pi * min(1.0, (step - args.warmup) / (decay - args.warmup)))
         ),
     )
     return optimizer, schedule
@@ -403,9 +233,7 @@ def optimizer_of(
 
 def average_over_ranks(model: nn.Module, ranks: int) -> None:
     """Average the gradients over the ranks of this group."""
-    for gradient in (
-        p.grad for p in model.parameters() if ranks > 1 and p.grad is not None
-    ):
+    for gradient in (p.grad for p in model.parameters() if ranks > 1 and p.grad is not None):
         dist.all_reduce(gradient)
         gradient.div_(ranks)
 
@@ -426,13 +254,9 @@ class Steps:
         self.model = model
         self.optimizer = optimizer
         self.held_out = held_out
-        self.journal = journal = Journal(
-            args.log_jsonl, manager, manager.settings.group_rank
-        )
+        self.journal = journal = Journal(args.log_jsonl, manager, manager.settings.group_rank)
         manager.on_event(
-            lambda e: journal.write(
-                "event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail
-            )
+            lambda e: journal.write("event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail)
         )
         self.attempt = 0
         self.begun = time.monotonic()
@@ -449,9 +273,7 @@ class Steps:
         """Log the samples that this rank has for the running step."""
         self.attempt = self.manager.current_step() + 1
         if self.args.log_samples:
-            self.journal.write(
-                "draw", epoch=self.manager.quorum_id, step=self.attempt, samples=samples
-            )
+            self.journal.write("draw", epoch=self.manager.quorum_id, step=self.attempt, samples=samples)
 
     def end_step(self, loss: float, *, committed: bool) -> None:
         """Log the result of a step, and wait until `--step-time` has passed."""
@@ -468,16 +290,12 @@ class Steps:
             return
         if args.hash_every and step % args.hash_every == 0:
             self.journal.write(
-                "hash",
-                version=str(manager.version),
-                sha256=digest(self.optimizer, whole=True),
+                "hash", version=str(manager.version), sha256=digest(self.optimizer, whole=True)
             )
         if args.eval_every and (step % args.eval_every == 0 or step >= args.steps):
             with torch.no_grad():
                 held_out_loss = self.model(self.held_out).item()
-            self.journal.write(
-                "eval", epoch=manager.quorum_id, step=step, loss=held_out_loss
-            )
+            self.journal.write("eval", epoch=manager.quorum_id, step=step, loss=held_out_loss)
             print(f"step {step}: loss {loss:.3f}, held out {held_out_loss:.3f}")
 
     def end(self, **place: object) -> None:
@@ -488,12 +306,7 @@ class Steps:
         # After an error, the other ranks of this group may never reach the collective in `digest`.
         sha256 = "" if error and self.args.shard else digest(self.optimizer, whole=True)
         self.journal.write(
-            "end",
-            step=self.manager.current_step(),
-            version=version,
-            sha256=sha256,
-            error=error,
-            **place,
+            "end", step=self.manager.current_step(), version=version, sha256=sha256, error=error, **place
         )
         if self.args.hash:
             print(f"version {version} sha256 {sha256}")
@@ -509,17 +322,13 @@ class Rounds:
     or counted twice.
     """
 
-    def __init__(
-        self, args: argparse.Namespace, model: nn.Module, held_out: torch.Tensor
-    ) -> None:
+    def __init__(self, args: argparse.Namespace, model: nn.Module, held_out: torch.Tensor) -> None:
         self.made = torch.zeros(1, device=args.device)
         model.register_buffer("made", self.made)
         self.args, self.model, self.held_out = args, model, held_out
         self.loss = self.shared = 0.0
 
-    def begin(
-        self, journal: Journal, local: ftkit.DiLoCo, optimizer: torch.optim.Optimizer
-    ) -> None:
+    def begin(self, journal: Journal, local: ftkit.DiLoCo, optimizer: torch.optim.Optimizer) -> None:
         """Start logging, after this replica has joined the job."""
         self.journal, self.local, self.optimizer = journal, local, optimizer
         self.shared = self.made.item()
@@ -552,11 +361,7 @@ class Rounds:
         )  # fmt: skip
         if evaluates:
             self.journal.write(
-                "eval",
-                epoch=last.version.epoch,
-                step=number,
-                loss=held_out_loss,
-                shared=self.shared,
+                "eval", epoch=last.version.epoch, step=number, loss=held_out_loss, shared=self.shared
             )
             print(f"round {number}: loss {self.loss:.3f}, held out {held_out_loss:.3f}")
 
@@ -564,9 +369,7 @@ class Rounds:
         """Log the end of training, which also happens when this replica is asked to leave."""
         cause, last = sys.exc_info()[1], self.local.last_round
         error = "" if cause is None or isinstance(cause, Left) else repr(cause)
-        self.journal.write(
-            "end", step=last.number, version=str(last.version), error=error
-        )
+        self.journal.write("end", step=last.number, version=str(last.version), error=error)
 
 
 def train_locally(
@@ -577,33 +380,19 @@ def train_locally(
 ) -> None:
     """Train with DiLoCo. The loop is plain PyTorch, and everything that ftkit adds is outside it."""
     with ExitStack() as ends:
-        manager = ends.enter_context(
-            ftkit.Manager(min_replicas=args.min_replicas, etcd=which_etcd())
-        )
+        manager = ends.enter_context(ftkit.Manager(min_replicas=args.min_replicas, etcd=which_etcd()))
         rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-        if (
-            ranks > 1
-        ):  # This process group spans only this replica group, as in any PyTorch script.
+        if ranks > 1:  # This process group spans only this replica group, as in any PyTorch script.
             dist.init_process_group(BACKENDS[args.device])
             ends.callback(dist.destroy_process_group)
         rounds = Rounds(args, model, held_out)
         for part in (*model.blocks, model) if args.shard else ():
-            fully_shard(
-                part, mesh=init_device_mesh(args.device, (ranks,))
-            )  # plain torch FSDP2
+            fully_shard(part, mesh=init_device_mesh(args.device, (ranks,)))  # plain torch FSDP2
         optimizer, schedule = optimizer_of(args, model)
         journal = Journal(args.log_jsonl, manager, rank)
-        journal.write(
-            "start",
-            training=len(training),
-            seed=args.seed,
-            context=args.context,
-            ranks=ranks,
-        )
+        journal.write("start", training=len(training), seed=args.seed, context=args.context, ranks=ranks)
         manager.on_event(
-            lambda e: journal.write(
-                "event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail
-            )
+            lambda e: journal.write("event", kind=e.kind, epoch=e.epoch, step=e.step, **e.detail)
         )
         local = ends.enter_context(
             ftkit.DiLoCo(
@@ -639,10 +428,7 @@ def train_locally(
 
 
 def train_with_shrinking_batch(
-    args: argparse.Namespace,
-    model: nn.Module,
-    training: Dataset,
-    held_out: torch.Tensor,
+    args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor
 ) -> None:
     """Train on one batch per rank that is present. An absent replica's samples come in later steps."""
 
@@ -661,33 +447,18 @@ def train_with_shrinking_batch(
         etcd=which_etcd(),
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-    if (
-        ranks > 1 or args.shard
-    ):  # This process group spans only this replica group, as in any PyTorch script.
+    if ranks > 1 or args.shard:  # This process group spans only this replica group, as in any PyTorch script.
         dist.init_process_group(BACKENDS[args.device])
-    if (
-        args.shard
-    ):  # ftkit: torch's fully_shard, plus gradient averaging over the groups
-        ftkit.fully_shard(
-            manager,
-            model,
-            units=model.blocks,
-            mesh=init_device_mesh(args.device, (ranks,)),
-        )
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
+        ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
         replica = model
     else:
-        replica = ftkit.DistributedDataParallel(
-            manager, model
-        )  # ftkit: averages gradients over the groups
+        replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the groups
     optimizer, schedule = optimizer_of(args, model)
     # ftkit: step() votes on whether to commit, and steps the schedule if so
     steps = ftkit.Optimizer(manager, optimizer, [schedule])
     # ftkit: all replicas have the same loss scale
-    scaler = (
-        ftkit.GradScaler(manager, args.device)
-        if args.fp16
-        else torch.amp.GradScaler(enabled=False)
-    )
+    scaler = ftkit.GradScaler(manager, args.device) if args.fp16 else torch.amp.GradScaler(enabled=False)
     loader = ftkit.DataLoader(  # ftkit: uses each sample once, even as replicas join and leave
         manager, training, args.batch_size, seed=args.seed, epochs=args.epochs,
         group_rank=rank, group_world_size=ranks,
@@ -704,9 +475,7 @@ def train_with_shrinking_batch(
         print(f"resumed at step {manager.current_step()} from {checkpoint}")
 
     def save() -> None:
-        if (
-            not checkpoint or not manager.writer
-        ):  # ftkit: only one rank of the job writes
+        if not checkpoint or not manager.writer:  # ftkit: only one rank of the job writes
             return
         checkpoint.parent.mkdir(parents=True, exist_ok=True)
         progress = {
@@ -716,9 +485,7 @@ def train_with_shrinking_batch(
         }
         draft = checkpoint.with_name(f"{manager.replica_id}.tmp")
         torch.save({**state_dict(), **progress}, draft)
-        draft.replace(
-            checkpoint
-        )  # The rename is atomic, so a reader never sees a partial checkpoint.
+        draft.replace(checkpoint)  # The rename is atomic, so a reader never sees a partial checkpoint.
 
     def train_step(batch: torch.Tensor) -> float:
         """Run one training step, which looks the same as without ftkit."""
@@ -727,9 +494,7 @@ def train_with_shrinking_batch(
             loss = replica(batch.to(args.device))
         scaler.scale(loss * loader.loss_scale).backward()
         if args.shard:
-            ftkit.clip_grad_norm_(
-                manager, model.parameters(), 1.0
-            )  # ftkit: one norm for all shards
+            ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: one norm for all shards
         else:
             average_over_ranks(model, ranks)
             scaler.unscale_(steps)
@@ -762,9 +527,7 @@ def main(argv: list[str] | None = None) -> None:
     """Parse the command line and train the model."""
     args = arguments(argv)
     if args.shard and not args.sync_every and "RANK" not in os.environ:
-        raise ConfigError(
-            "--shard needs a torch.distributed environment (ftkit launch --nproc-per-group)"
-        )
+        raise ConfigError("--shard needs a torch.distributed environment (ftkit launch --nproc-per-group)")
     torch.set_num_threads(args.threads)
     torch.manual_seed(args.seed)
     if args.device == "cuda":
@@ -792,6 +555,4 @@ if __name__ == "__main__":
         main()
     except ConfigError as error:
         print(f"train_lm: {error}", file=sys.stderr)
-        sys.exit(
-            2
-        )  # `ftkit launch` does not restart after exit code 2, because the error would recur.
+        sys.exit(2)  # `ftkit launch` does not restart after exit code 2, because the error would recur.

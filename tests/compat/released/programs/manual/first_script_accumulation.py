@@ -1,7 +1,8 @@
-import ftkit
 import torch
 from torch.utils.data import DataLoader
 from torch.utils.tensorboard import SummaryWriter
+
+import ftkit
 
 EPOCHS, MICRO_BATCHES = 3, 4
 loader = DataLoader(torch.linspace(-1, 1, 480).unsqueeze(1), 8, shuffle=True)

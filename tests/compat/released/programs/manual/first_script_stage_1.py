@@ -1,12 +1,12 @@
 import math
 
-import ftkit
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+import ftkit
 EPOCHS = 6
 
 dist.init_process_group("gloo")
@@ -22,9 +22,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.3, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
 best = {"loss": math.inf}
 manager = ftkit.Manager(state={"best": best})
-model, optimizer, loader, scheduler = ftkit.prepare(
-    manager, model, optimizer, loader, scheduler
-)
+model, optimizer, loader, scheduler = ftkit.prepare(manager, model, optimizer, loader, scheduler)
 
 for epoch in manager.epochs(EPOCHS):
     sampler.set_epoch(epoch)

@@ -1,7 +1,8 @@
-import ftkit
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
+
+import ftkit
 
 STEPS, PLAN = 300, 4
 torch.manual_seed(0)
@@ -13,9 +14,7 @@ best = {"loss": float("inf")}
 
 
 def get_batch():
-    return data[
-        torch.randint(500, len(data), (32,))
-    ]  # The first 500 rows are for validation.
+    return data[torch.randint(500, len(data), (32,))]  # The first 500 rows are for validation.
 
 
 def loss_of(x):
@@ -31,12 +30,8 @@ class RandomBatches(Dataset):
 
 
 loader = DataLoader(RandomBatches(), batch_size=None)
-manager = ftkit.Manager(
-    state={"best": best}, planned_world_size=PLAN, checkpoint_dir="checkpoints-steps"
-)
-model, optimizer, scaler, loader = ftkit.prepare(
-    manager, model, optimizer, scaler, loader
-)
+manager = ftkit.Manager(state={"best": best}, planned_world_size=PLAN, checkpoint_dir="checkpoints-steps")
+model, optimizer, scaler, loader = ftkit.prepare(manager, model, optimizer, scaler, loader)
 batches = iter(loader)
 
 for step in manager.steps(STEPS):

@@ -1,6 +1,7 @@
 import torch
-from ftkit.lightning import FtkitStrategy
 from lightning.pytorch import LightningModule, Trainer
+
+from ftkit.lightning import FtkitStrategy
 
 
 class Model(LightningModule):

@@ -1,7 +1,8 @@
-import ftkit
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
+
+import ftkit
 
 torch.manual_seed(0)
 ids = torch.randint(20, (512, 16))
@@ -22,13 +23,8 @@ for epoch in manager.epochs(2):
         optimizer.zero_grad()
         losses = ftkit.PlannedSum(manager)
         for x, y in ftkit.parts(batch):
-            loss = (
-                nn.functional.cross_entropy(model(x).mT, y, reduction="sum")
-                / num_tokens
-            )
-            (
-                loss * manager.planned_world_size
-            ).backward()  # The gradients are a mean over the ranks.
+            loss = nn.functional.cross_entropy(model(x).mT, y, reduction="sum") / num_tokens
+            (loss * manager.planned_world_size).backward()  # The gradients are a mean over the ranks.
             losses.add(loss)
         loss_per_token = losses.total()
         optimizer.step()

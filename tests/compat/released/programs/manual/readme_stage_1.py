@@ -1,6 +1,6 @@
-import ftkit
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
+import ftkit
 
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
@@ -12,9 +12,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
 progress = {"samples": 0}
 manager = ftkit.Manager(state={"progress": progress})
-model, optimizer, loader, scheduler = ftkit.prepare(
-    manager, model, optimizer, loader, scheduler
-)
+model, optimizer, loader, scheduler = ftkit.prepare(manager, model, optimizer, loader, scheduler)
 
 for epoch in manager.epochs(100):
     sampler.set_epoch(epoch)

@@ -1,13 +1,12 @@
-import ftkit
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
+import ftkit
+
 dist.init_process_group("gloo")  # contains only the ranks of this replica group
 mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-model = torch.nn.Sequential(
-    torch.nn.Linear(32, 256), torch.nn.GELU(), torch.nn.Linear(256, 2)
-)
+model = torch.nn.Sequential(torch.nn.Linear(32, 256), torch.nn.GELU(), torch.nn.Linear(256, 2))
 
 with ftkit.Manager(min_replicas=2) as manager:
     ftkit.fully_shard(manager, model, units=[model[0], model[2]], mesh=mesh)

@@ -1,20 +1,12 @@
 import os
 
 import torch
-from ftkit.torchft import (
-    DistributedDataParallel,
-    DistributedSampler,
-    Manager,
-    Optimizer,
-    ProcessGroupGloo,
-)
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-group, groups = (
-    int(os.environ["REPLICA_GROUP_ID"]),
-    int(os.environ["NUM_REPLICA_GROUPS"]),
-)
+from ftkit.torchft import DistributedDataParallel, DistributedSampler, Manager, Optimizer, ProcessGroupGloo
+
+group, groups = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["NUM_REPLICA_GROUPS"])
 
 
 def main():
@@ -29,9 +21,7 @@ def main():
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
 
-    manager = Manager(
-        ProcessGroupGloo(), load_state_dict, state_dict, 2, replica_id=f"train_{group}"
-    )
+    manager = Manager(ProcessGroupGloo(), load_state_dict, state_dict, 2, replica_id=f"train_{group}")
     model = DistributedDataParallel(manager, nn.Linear(8, 3))
     optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters()))
 
