@@ -35,7 +35,6 @@ from ftkit.groups.torch_inside import (
     AllgatherOptions,
     Store,
     allgather_base,
-    process_group_of,
     reduce_scatter_base,
 )
 from ftkit.groups.work import POLL_S, BatchWork, FailedWork
@@ -336,10 +335,6 @@ class ProcessGroup(Closing, ABC):
         if session is None or session.aborted is not None:
             raise self._absent()
         return session
-
-    def _as_torch_group(self) -> dist.ProcessGroup:
-        session = self.session()
-        return process_group_of(session.backend, session.rank, session.size, is_gloo=self.takes_host_tensors)
 
     def hidden_fds(self) -> list[int]:
         """Return the file descriptors that a forked child process must not keep open."""

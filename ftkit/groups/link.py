@@ -92,10 +92,6 @@ class StoreLink:
                 self._values[str(answer[1])] = bytes(answer[2])
         return self._values[key]
 
-    def has(self, key: str) -> bool:
-        """Return whether a key was published before the last value that `get` has had to request."""
-        return key in self._values
-
     def finish(self) -> None:
         """Notify the store that this member has completed the rendezvous, and disconnect."""
         if self._connection is not None:  # A group of one rank needs no store.

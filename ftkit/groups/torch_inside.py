@@ -37,14 +37,3 @@ def allgather_base(backend: Any, output: torch.Tensor, input: torch.Tensor) -> A
 def reduce_scatter_base(backend: Any, output: torch.Tensor, input: torch.Tensor, options: object) -> Any:
     """Launch a reduce-scatter of one tensor, and return its work."""
     return backend._reduce_scatter_base(output, input, options)
-
-
-def process_group_of(backend: Any, rank: int, size: int, *, is_gloo: bool) -> dist.ProcessGroup:
-    """Wrap a gloo or NCCL backend in a torch process group."""
-    kinds = dist.ProcessGroup.BackendType
-    kind, devices = (kinds.GLOO, ("cpu", "cuda")) if is_gloo else (kinds.NCCL, ("cuda",))
-    group = dist.ProcessGroup(HashStore(), rank, size)
-    group._set_default_backend(kind)
-    for device in devices:
-        group._register_backend(torch.device(device), kind, backend)
-    return group

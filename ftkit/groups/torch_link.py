@@ -74,10 +74,6 @@ class TorchStoreLink(StoreLink):
             raise GroupError(f"no peer wrote the key {key!r} in time to the store at {self.address}")
         return self._store.get(key)
 
-    def has(self, key: str) -> bool:
-        """Return whether a key has been published."""
-        return self._store.check([key])
-
     def _has(self, keys: Sequence[str], deadline: float) -> bool:
         while not self._store.check(list(keys)):
             self._check()

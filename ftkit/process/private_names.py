@@ -48,7 +48,7 @@ NAMES = {
         ".amp:GradScaler": "_device _scale",
         ".autograd:": "_engine_run_backward _is_checkpoint_valid",
         ".autograd:Variable": "_execution_engine",
-        ".distributed:ProcessGroup": "_device_types _get_backend _register_backend _set_default_backend",
+        ".distributed:ProcessGroup": "_device_types _get_backend",
         ".distributed:ProcessGroupGloo": "_allgather_base _reduce_scatter_base",
         ".distributed:ProcessGroupGloo._Options": "_devices _threads _timeout",
         ".distributed.distributed_c10d:": "_WorldMeta _rank_not_in_group",

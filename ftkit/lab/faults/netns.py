@@ -27,7 +27,6 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from socket import inet_aton
-from typing import Literal
 
 from ftkit.errors import ConfigError
 from ftkit.lab.faults.strikes import Undo
@@ -111,15 +110,15 @@ class Machines(Closing):
     def __enter__(self) -> Machines:
         try:
             for host in self._hosts:
-                _ip("netns", "add", self._namespace(host))
+                run_ip("netns", "add", self._namespace(host))
             self._thread.start()
             self._ready.result()
             for host in self._hosts:
                 ip = ("-n", self._namespace(host))
-                _ip(*ip, "link", "set", "lo", "up")
+                run_ip(*ip, "link", "set", "lo", "up")
                 for number, network in enumerate(self._networks):
-                    _ip(*ip, "addr", "add", f"{self.address(host, network)}/24", "dev", f"e{number}")
-                    _ip(*ip, "link", "set", f"e{number}", "mtu", str(_MTU), "up")
+                    run_ip(*ip, "addr", "add", f"{self.address(host, network)}/24", "dev", f"e{number}")
+                    run_ip(*ip, "link", "set", f"e{number}", "mtu", str(_MTU), "up")
         except BaseException:
             self.close()
             raise
@@ -132,7 +131,7 @@ class Machines(Closing):
             self._thread.join()
         for host in self._hosts:
             with contextlib.suppress(ConfigError):
-                _ip("netns", "del", self._namespace(host))
+                run_ip("netns", "del", self._namespace(host))
 
     def _namespace(self, host: str) -> str:
         return f"ftkit-{self._run}-{self._hosts.index(host)}"
@@ -257,37 +256,14 @@ class Machines(Closing):
                 os.write(fds[target], packet)
 
 
-class SwitchedMachines(Machines):
-    """Hosts on a bridge of the kernel, which is much faster than the thread, but has no delay or cuts."""
-
-    def __enter__(self) -> SwitchedMachines:
-        switch = ("-n", self._namespace(self._hosts[0]), "link")
-        with contextlib.ExitStack() as undo:
-            undo.callback(self.close)
-            for number, host in enumerate(self._hosts):
-                _ip("netns", "add", name := self._namespace(host))
-                if not number:
-                    _ip(*switch, "add", "switch", "up", "type", "bridge")
-                cable = ("type", "veth", "peer", "e0", "netns", name)
-                _ip(*switch, "add", f"port{number}", "up", "master", "switch", *cable)
-                _ip("-n", name, "addr", "add", f"{self.address(host)}/24", "dev", "e0")
-                for interface in ("lo", "e0"):
-                    _ip("-n", name, "link", "set", interface, "up")
-            undo.pop_all()
-        return self
-
-    def plug(self, host: str, state: Literal["up", "down"]) -> None:
-        """Set a host's port on the switch. While it is down, the other hosts hear nothing from that host."""
-        _ip("-n", self._namespace(self._hosts[0]), "link", "set", f"port{self._hosts.index(host)}", state)
-
-
 def _packets(fd: int) -> Iterator[bytes]:
     with contextlib.suppress(BlockingIOError):
         while True:
             yield os.read(fd, _MTU)
 
 
-def _ip(*words: str) -> None:
+def run_ip(*words: str) -> None:
+    """Run the command `ip`, and raise `ConfigError` if it fails."""
     done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False, timeout=30)
     if done.returncode != 0:
         raise ConfigError(f"`ip {' '.join(words)}` failed: {done.stderr.strip() or done.returncode}")

@@ -14,9 +14,9 @@ from functools import partial
 from glob import glob
 
 from ftkit.errors import SICK_EXIT
-from ftkit.lab.faults.netns import SwitchedMachines
 from scripts.bench.comparison.group_systems import SNAPSHOT_STEPS
 from scripts.bench.comparison.job import Host, Job
+from scripts.bench.comparison.switch import SwitchedMachines
 from scripts.bench.figures import Progress
 
 MOMENTS = ("step", "snapshot", "resume")

@@ -6,10 +6,10 @@ import math
 import sys
 
 from ftkit.etcd.embedded import find_etcd
-from ftkit.lab.faults.netns import SwitchedMachines
 from scripts.bench.comparison import systems
 from scripts.bench.comparison.schedule import Schedule
 from scripts.bench.comparison.storage import URL
+from scripts.bench.comparison.switch import SwitchedMachines
 from scripts.bench.figures import Row
 from scripts.bench.harness import script
 

@@ -10,13 +10,14 @@ from functools import partial
 from itertools import pairwise
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.lab.faults.netns import SwitchedMachines, missing
+from ftkit.lab.faults.netns import missing
 from scripts.bench.comparison.accounting import Commit, useful
 from scripts.bench.comparison.group_job import GroupJob
 from scripts.bench.comparison.group_systems import HOSTS, NAMES, describe
 from scripts.bench.comparison.job import KillRun, started
 from scripts.bench.comparison.schedule import Schedule
 from scripts.bench.comparison.storage import HASH
+from scripts.bench.comparison.switch import SwitchedMachines
 from scripts.bench.comparison.systems import System
 from scripts.bench.figures import Progress, Row
 
