@@ -10,14 +10,14 @@ WORKDIR /app
 # Install the large dependencies first, so that Docker caches them. pip prefers the index's build of torch (2.x.y+cpu).
 COPY constraints.txt ./
 RUN pip install -c constraints.txt --extra-index-url "$TORCH_INDEX" \
-    torch numpy cryptography etcd3 fsspec grpcio msgspec protobuf safetensors tenacity xxhash rich prometheus-client
+    torch numpy cryptography etcd3 fsspec grpcio msgspec protobuf psutil rich safetensors tenacity xxhash prometheus-client
 
 COPY pyproject.toml README.md LICENSE ./
 COPY ftkit ftkit
 COPY transport transport
 COPY examples examples
 COPY scripts scripts
-RUN pip install -c constraints.txt '.[dashboard,examples]'
+RUN pip install -c constraints.txt '.[dashboard]'
 
 # A new volume that is mounted at /checkpoints inherits the owner of this folder.
 RUN useradd --create-home trainer && install --directory --owner=trainer /checkpoints

@@ -172,7 +172,7 @@ oldest:
 	@mkdir -p build
 	@grep -oE '"[a-z0-9-]+>=[0-9.]+' pyproject.toml | sed 's/"//; s/>=/==/' | grep -v setuptools >build/oldest.txt
 	@$(MAKE) .venv-oldest/.installed-demo VENV=.venv-oldest PINS=build/oldest.txt \
-		EXTRAS=dashboard,examples,lightning,local,test,transformers
+		EXTRAS=dashboard,lightning,local,test,transformers
 	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt \
 		datasets hydra-core optuna peft schedulefree torchdata webdataset
 	@.venv-oldest/bin/python -m pip install -q -c build/oldest.txt --no-deps trl

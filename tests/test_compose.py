@@ -199,10 +199,7 @@ def test_the_image_installs_the_dependencies_first():
     dockerfile = (ROOT / "Dockerfile").read_text(encoding="utf-8")
     listed = set(re.search(r"^ +(torch .+)$", dockerfile, flags=re.M).group(1).split())
     project = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
-    lists = [
-        re.search(rf"^{key} = (\[.*?\])", project, re.M | re.S)
-        for key in ("dependencies", "dashboard", "examples")
-    ]
+    lists = [re.search(rf"^{key} = (\[.*?\])", project, re.M | re.S) for key in ("dependencies", "dashboard")]
     needed = [item for found in lists for item in ast.literal_eval(found.group(1))]
     assert {re.split(r"[>=<; ]", item)[0] for item in needed} == listed
 

@@ -261,7 +261,7 @@ def test_settings_need_nothing_but_the_core():
     paths = sources("ftkit/config")
     assert paths
     found = [f for p in (*paths, ROOT / "transport/durations.py") for f in imports_of(p)]
-    allowed = STDLIB | {"msgspec", "ftkit"}
+    allowed = STDLIB | {"msgspec", "psutil", "ftkit"}
     wrong = [f for f in found if top(f.module) not in allowed and f.module != "transport.durations"]
     assert not wrong, listed(wrong)
 
@@ -377,6 +377,12 @@ def test_core_and_keeper_start_without_torch():
     )
     result = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
+
+
+def test_a_keeper_starts_without_the_libraries_of_the_tools():
+    """Each import would delay every start of a replica."""
+    code = "import sys, ftkit.keeper.keeper; print(*{'psutil', 'rich'} & set(sys.modules))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == []
 
 
 def test_importing_ftkit_is_cheap():

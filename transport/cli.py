@@ -26,7 +26,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from transport.bar import Bar, megabytes
+from rich.filesize import decimal as as_size
+
+from transport.bar import Bar
 from transport.durations import seconds_of
 from transport.errors import TransportError
 
@@ -196,7 +198,7 @@ def _invitation(args: argparse.Namespace, url: str, version: str, size: int, mad
     command = f"python -m transport fetch {url} -o {shlex.quote(_name(args.file))} {secret}".rstrip()
     export = f"    export {VARIABLE}={shlex.quote(made)}\n" if made else ""
     text = (
-        f"Serving {args.file} ({megabytes(size)}) as {version!r} on {url}, until Ctrl-C. To fetch it:\n\n"
+        f"Serving {args.file} ({as_size(size)}) as {version!r} on {url}, until Ctrl-C. To fetch it:\n\n"
         f"{export}    {command}\n"
     )
     if args.file.is_dir():
@@ -249,9 +251,9 @@ def _fetch(args: argparse.Namespace) -> int:
         }
         sys.stdout.write(json.dumps(row) + "\n")
     else:
-        by_source = ", ".join(f"{address}: {megabytes(count)}" for address, count in done.sources.items())
+        by_source = ", ".join(f"{address}: {as_size(count)}" for address, count in done.sources.items())
         sys.stdout.write(
-            f"{done.path}: {megabytes(done.size)} in {done.seconds:.2f} s, {rate / 1e9:.2f} GB/s, verified "
+            f"{done.path}: {as_size(done.size)} in {done.seconds:.2f} s, {rate / 1e9:.2f} GB/s, verified "
             f"({by_source})\n"
         )
     return 0

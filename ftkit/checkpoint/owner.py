@@ -8,12 +8,12 @@ numbered file in the folder `owners`. Readers find these copies by listing that 
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
+import tenacity
 
 from ftkit.checkpoint import OWNER
 from ftkit.checkpoint.storage import Storage
@@ -69,9 +69,11 @@ def _token(owner: Mapping[str, Any]) -> int:
 
 
 def _read(storage: Storage, path: str) -> dict[str, Any] | None:
-    with suppress(FileNotFoundError):
-        for _ in range(3):
-            with suppress(msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
-                return msgspec.json.decode(storage.read(path), type=dict[str, Any])
-            time.sleep(0.05)  # A running job may be rewriting the file.
+    retrying = tenacity.Retrying(  # A running job may be rewriting the file.
+        retry=tenacity.retry_if_exception_type((msgspec.MsgspecError, RecursionError, UnicodeDecodeError)),
+        stop=tenacity.stop_after_attempt(3),
+        wait=tenacity.wait_fixed(0.05),
+    )
+    with suppress(FileNotFoundError, tenacity.RetryError):
+        return retrying(lambda: msgspec.json.decode(storage.read(path), type=dict[str, Any]))
     return None

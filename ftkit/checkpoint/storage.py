@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import fsspec
+import psutil
 import tenacity
 from fsspec.implementations.local import LocalFileSystem
 
@@ -368,12 +369,10 @@ def _aligned(parts: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
 
 def mount_type(path: str) -> str:
     """Return the type of the file system that holds `path`, or an empty string if that is unknown."""
-    try:
-        mounts = [line.split() for line in Path("/proc/self/mounts").read_bytes().splitlines()]
-    except OSError:
-        return ""
-    types = {Path(os.fsdecode(point).replace(r"\040", " ")): kind for _, point, kind, *_ in mounts}
-    return next((os.fsdecode(types[one]) for one in (Path(path), *Path(path).parents) if one in types), "")
+    with suppress(OSError):
+        types = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+        return next((types[one] for one in (Path(path), *Path(path).parents) if one in types), "")
+    return ""
 
 
 def _make_folder(path: str) -> None:

@@ -15,7 +15,6 @@ ftkit's launchers notice a script that fails after shutdown().
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import logging
 import signal
 import sys
@@ -97,8 +96,6 @@ def _check_terminal(args: argparse.Namespace) -> None:
         raise ConfigError("--terminal does not start a server: leave out --json, --listen and --allow-host")
     if not sys.stdout.isatty():
         raise ConfigError("--terminal needs a terminal; `ftkit status --watch` prints plain text anywhere")
-    if importlib.util.find_spec("rich") is None:
-        raise ConfigError("--terminal needs the package rich: pip install 'ftkit[dashboard]'")
 
 
 def _serve(feed: JobFeed, host: str, port: int, args: argparse.Namespace) -> None:

@@ -1,31 +1,17 @@
-"""List the IP addresses of this host's network interfaces.
-
-The standard library has no call for this, so the module asks the Linux kernel through a netlink socket. No
-packet leaves the host.
-"""
+"""List the IP addresses of this host's network interfaces."""
 
 from __future__ import annotations
 
-import ipaddress
 import socket
-import struct
-from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 
-IP = ipaddress.IPv4Address | ipaddress.IPv6Address
+IP = IPv4Address | IPv6Address
 
-# The layouts and constants are described in rtnetlink(7).
-_MESSAGE = struct.Struct("=IHHII")
-_ADDRESS = struct.Struct("=BBBBI")
-_ATTRIBUTE = struct.Struct("=HH")
-_NEW_ADDRESS = 20
-_GET_ADDRESSES = 22
-_DUMP = 0x301
-_PEER = 1
-_LOCAL = 2
-_SECONDARY = 0x01
-_DUPLICATE = 0x08
-_DEPRECATED = 0x20
+_IPV6_TABLE = Path("/proc/net/if_inet6")
+_PASSING = 0x01 | 0x08 | 0x20
+"""The kernel's flags of an IPv6 address that is temporary, a duplicate or deprecated."""
 
 
 def interfaces() -> dict[str, list[IP]]:
@@ -34,43 +20,21 @@ def interfaces() -> dict[str, list[IP]]:
     IPv4 comes before IPv6, and lasting addresses come before temporary ones. Link-local IPv6 addresses are
     left out, because a peer cannot use them without naming an interface of its own.
     """
+    import psutil  # Every keeper imports this module, but few of them call this function.
+
     found: dict[str, list[IP]] = {}
-    with suppress(AttributeError, OSError):  # A sandbox may forbid netlink. Plain addresses still work there.
-        names = dict(socket.if_nameindex())
-        found = {name: [] for name in names.values()}
-        ranked = sorted(
-            _assigned(), key=lambda entry: (entry[1] & (_SECONDARY | _DEPRECATED), entry[2].version)
-        )
-        for index, flags, address in ranked:
-            if index in names and not (
-                address.version == 6 and (address.is_link_local or flags & _DUPLICATE)
-            ):
-                found[names[index]].append(address)
-    return found
+    with suppress(OSError):  # A sandbox may forbid the question. Plain addresses still work there.
+        for label, entries in psutil.net_if_addrs().items():
+            own = [ip_address(e.address) for e in entries if e.family in (socket.AF_INET, socket.AF_INET6)]
+            name = label.partition(":")[0]  # An address of eth0 may have a label such as eth0:1.
+            found.setdefault(name, []).extend(one for one in own if one.version == 4 or not one.is_link_local)
+    passing = _passing()
+    return {name: sorted(own, key=lambda one: (one in passing, one.version)) for name, own in found.items()}
 
 
-def _assigned() -> Iterator[tuple[int, int, IP]]:
-    """Ask the kernel for this host's IP addresses. Yield `(interface index, flags, address)` for each."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
-        header = _MESSAGE.pack(_MESSAGE.size + _ADDRESS.size, _GET_ADDRESSES, _DUMP, 0, 0)
-        kernel.send(header + bytes(_ADDRESS.size))
-        while True:
-            for kind, body in _split(kernel.recv(1 << 16), _MESSAGE):
-                if kind != _NEW_ADDRESS:  # This is the end of the list, or an error.
-                    return
-                family, _, flags, _, index = _ADDRESS.unpack_from(body)
-                if family in (socket.AF_INET, socket.AF_INET6):
-                    attributes = dict(_split(body[_ADDRESS.size :], _ATTRIBUTE))
-                    yield index, flags, ipaddress.ip_address(attributes.get(_LOCAL) or attributes[_PEER])
-
-
-def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Split netlink data into records, and yield `(type, body)` for each.
-
-    `header` is the layout of a record's header. Its first two fields must be the length and the type.
-    """
-    start = 0
-    while start < len(data):
-        length, kind, *_ = header.unpack_from(data, start)
-        yield kind, data[start + header.size : start + length]
-        start += (length + 3) & ~3
+def _passing() -> set[IPv6Address]:
+    """Return the IPv6 addresses that will not last, which psutil does not mark."""
+    with suppress(OSError):
+        rows = map(str.split, _IPV6_TABLE.read_text(errors="replace").splitlines())
+        return {IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _PASSING}
+    return set()

@@ -1,4 +1,4 @@
-"""Show a live view of a job in a terminal. This module needs rich (the `dashboard` extra)."""
+"""Show a live view of a job in a terminal."""
 
 from __future__ import annotations
 

@@ -283,18 +283,13 @@ class EtcdChannel:
                 client, lambda: method(client)(request, timeout=limit_s, metadata=metadata), urgent=urgent
             )
 
-        def is_over(_: object = None) -> bool:
-            return self._closed or time.monotonic() >= deadline
-
-        try:  # The first attempt skips tenacity, whose 0.3 ms matter when a death is reported within 10 ms.
-            return self._send(once)
-        except EtcdUnavailable as error:
-            if is_over() or not (idempotent or isinstance(error, Unsent)):
-                raise
         return tenacity.Retrying(
             retry=tenacity.retry_if_exception_type(EtcdUnavailable if idempotent else Unsent),
-            wait=tenacity.wait_random_exponential(multiplier=0.02, max=0.5),
-            stop=is_over,
+            # The second attempt follows at once, because it usually goes to another server.
+            wait=tenacity.wait_chain(
+                tenacity.wait_none(), tenacity.wait_random_exponential(multiplier=0.01, max=0.5)
+            ),
+            stop=lambda _: self._closed or time.monotonic() >= deadline,
             reraise=True,
         )(self._send, once)
 

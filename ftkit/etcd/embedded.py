@@ -29,6 +29,7 @@ from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.etcd import metrics
 from ftkit.etcd.login import login_file, require_login
 from ftkit.etcd.ports import free_ports, is_free
+from ftkit.etcd.retries import retrying
 from ftkit.etcd.settings import EtcdSettings
 from transport.threads import start_daemon
 
@@ -143,17 +144,14 @@ class EtcdServer:
         """
         ports = free_ports(2)
         self.client_port, self.peer_port = self.client_port or ports[0], self.peer_port or ports[1]
-        deadline = time.monotonic() + PORT_S
-        self._spawn()
-        while wait:
-            try:
-                self.wait_ready()
-                return
-            except EtcdUnavailable as error:
-                if "address already in use" not in str(error) or time.monotonic() > deadline:
-                    raise
-            time.sleep(0.2)
-            self._spawn()
+        retry = retrying(
+            "start etcd", lambda e: "address already in use" in str(e), pause_s=0.2, limit_s=PORT_S
+        )
+        for attempt in retry:
+            with attempt:
+                self._spawn()
+                if wait:
+                    self.wait_ready()
 
     def _spawn(self) -> None:
         self.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -15,8 +15,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar
 
-from ftkit.errors import EtcdError
+from ftkit.errors import EtcdError, EtcdUnavailable
 from ftkit.etcd.client import Etcd
+from ftkit.etcd.retries import retrying
 
 logger = logging.getLogger(__name__)
 
@@ -86,13 +87,13 @@ class LeaseKeeper:
 
     def retry(self, what: str, work: Callable[[int], T]) -> T:
         """Call `work` with the lease's id until there is a lease and etcd answers. `what` is for the log."""
-        while True:
-            try:
-                if lease := self.id:
-                    return work(lease)
-            except EtcdError as error:
-                logger.debug("could not %s: %s", what, error)
-            time.sleep(_RETRY_S)
+
+        def attempt() -> T:
+            if not (lease := self.id):
+                raise EtcdUnavailable("there is no lease")
+            return work(lease)
+
+        return retrying(what, lambda error: isinstance(error, EtcdError), pause_s=_RETRY_S)(attempt)
 
     def close(self) -> None:
         """Stop renewing the lease and revoke it, which deletes its keys."""

@@ -7,11 +7,12 @@ SECONDS` prints the options as the query of a URL, or exits with an error messag
 from __future__ import annotations
 
 import sys
-import time
+from contextlib import suppress
 
 from ftkit.errors import EtcdAuthError, EtcdError, FtkitError
 from ftkit.etcd.channel import NotEtcd
 from ftkit.etcd.client import Etcd, Put
+from ftkit.etcd.retries import retrying
 from ftkit.etcd.settings import EtcdSettings
 
 KEY = "/ftkit-lighthouse"
@@ -26,19 +27,16 @@ def publish(url: str, options: str) -> None:
 
 def look_up(url: str, limit_s: float) -> str:
     """Return the options, or "" for any other etcd. Wait up to `limit_s` for a server that starts late."""
-    until = time.monotonic() + limit_s
-    with Etcd(EtcdSettings(endpoints=(url,))) as etcd:
-        while True:
-            try:
-                found = etcd.get(KEY)
-            except EtcdAuthError:  # `ftkit lighthouse` requires no login.
-                return ""
-            except EtcdError as error:
-                if isinstance(error, NotEtcd) or time.monotonic() > until:
-                    raise
-                time.sleep(0.2)
-            else:
-                return "" if found is None else found.value.decode()
+    patiently = retrying("read the lighthouse's options", _may_start_late, pause_s=0.2, limit_s=limit_s)
+    # `ftkit lighthouse` requires no login.
+    with Etcd(EtcdSettings(endpoints=(url,))) as etcd, suppress(EtcdAuthError):
+        if (found := patiently(etcd.get, KEY)) is not None:
+            return found.value.decode()
+    return ""
+
+
+def _may_start_late(error: BaseException) -> bool:
+    return isinstance(error, EtcdError) and not isinstance(error, EtcdAuthError | NotEtcd)
 
 
 if __name__ == "__main__":

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import errno
 import socket
-import time
 from collections.abc import Callable
 
 import msgspec
 
 from ftkit.errors import KeeperError
+from ftkit.etcd.retries import retrying
 from ftkit.keeper import messages as msg
 from transport.net import Peer, Server
 
@@ -34,7 +34,6 @@ def listen_for_ranks(
     calls `left` with the reason. Each rank also opens a second connection for stack traces, and marks it with
     a greeting in the handshake. The thread passes that connection to `for_stacks`.
     """
-    deadline = time.monotonic() + (_PORT_S if port else 0.0)
 
     def decode(peer: Peer, body: bytes) -> None:
         heard(peer, _FROM_RANK.decode(body))
@@ -44,18 +43,21 @@ def listen_for_ranks(
             for_stacks(peer.sock, hello)
             server.take(peer)
 
-    while True:
-        try:
-            server = Server(secret.encode(), host, port, joined=joined, heard=decode, left=left, lost_s=10)
-        except OSError as error:
-            # Since the previous keeper died, an outgoing connection may have temporarily taken its port.
-            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
-                where = f"{host}:{port}"
-                raise KeeperError(f"the keeper cannot listen on {where}: {error.strerror}") from None
-            time.sleep(0.1)
-        else:
-            server.start("keeper ranks")
-            return server
+    # Since the previous keeper died, an outgoing connection may have temporarily taken its port.
+    patiently = retrying(
+        "listen for the ranks",
+        lambda error: isinstance(error, OSError) and error.errno == errno.EADDRINUSE,
+        pause_s=0.1,
+        limit_s=_PORT_S if port else 0.0,
+    )
+    try:
+        server = patiently(
+            Server, secret.encode(), host, port, joined=joined, heard=decode, left=left, lost_s=10
+        )
+    except OSError as error:
+        raise KeeperError(f"the keeper cannot listen on {host}:{port}: {error.strerror}") from None
+    server.start("keeper ranks")
+    return server
 
 
 def tell(rank: Peer, message: msg.ToRank | msg.Size | msg.SetupStatus) -> None:

@@ -12,6 +12,9 @@ import signal
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
+
+import psutil
 
 from ftkit.keeper.linux import open_pidfd, send_signal
 from ftkit.keeper.processes import is_ending, is_suspended, parent_of
@@ -19,15 +22,19 @@ from ftkit.lab.faults.kinds import TABLE
 from ftkit.lab.faults.strikes import NoEffect, Undo, confirm
 from ftkit.lab.journal import write
 
+T = TypeVar("T")
+
+
+def _ask(pid: int, question: Callable[[psutil.Process], T], otherwise: T) -> T:
+    """Return psutil's answer about a process, or `otherwise` if it has exited or belongs to another user."""
+    with contextlib.suppress(psutil.Error, OSError):
+        return question(psutil.Process(pid))
+    return otherwise
+
 
 def children_of(pid: int) -> list[int]:
     """Return the children of a process, whichever of its threads started them."""
-    found: list[int] = []
-    with contextlib.suppress(OSError):
-        for task in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):
-                found += [int(child) for child in (task / "children").read_text().split()]
-    return found
+    return _ask(pid, lambda process: [child.pid for child in process.children()], [])
 
 
 def keepers_of(pid: int) -> list[int]:
@@ -35,7 +42,7 @@ def keepers_of(pid: int) -> list[int]:
 
     A keeper is the helper process that talks to etcd on behalf of a replica group.
     """
-    return [child for child in children_of(pid) if "ftkit.keeper" in _texts(child, "cmdline")]
+    return [child for child in children_of(pid) if "ftkit.keeper" in _command_of(child)]
 
 
 def ranks_of(pid: int) -> list[int]:
@@ -54,19 +61,17 @@ def ranks_of(pid: int) -> list[int]:
 
 def _is_helper(pid: int) -> bool:
     """Return whether a launcher's child is an idle standby, or the keeper of a rank that has died."""
-    words = " ".join(_texts(pid, "cmdline"))
+    words = " ".join(_command_of(pid))
     return "ftkit.keeper" in words or ("standby_rank" in words and Path(f"/proc/{pid}/fd/0").is_socket())
 
 
 def variables_of(pid: int) -> dict[str, str]:
     """Return the environment that a process was started with, or an empty dict if it is unreadable."""
-    return dict(text.partition("=")[::2] for text in _texts(pid, "environ") if "=" in text)
+    return _ask(pid, psutil.Process.environ, {})
 
 
-def _texts(pid: int, name: str) -> list[str]:
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/{name}").read_bytes().decode(errors="replace").split("\0")
-    return []
+def _command_of(pid: int) -> list[str]:
+    return _ask(pid, psutil.Process.cmdline, [])
 
 
 def is_trainer(pid: int, replica_id: str) -> bool:

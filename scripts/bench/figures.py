@@ -19,9 +19,10 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psutil
+
 from ftkit.dashboard.text import table
 from ftkit.groups.sockets import Descriptor, borrow, open_sockets
-from ftkit.lab.processes import children_of
 
 Row = dict[str, Any]
 Progress = Callable[[str], None]
@@ -136,15 +137,19 @@ def memory(field: str, pid: int | str = "self") -> int:
     return int(found[1]) << 10 if found is not None else 0
 
 
-def family_of(pid: int) -> list[int]:
-    """Return a process and all its descendants."""
-    return [pid, *(member for child in children_of(pid) for member in family_of(child))]
+def family_of(*pids: int) -> list[int]:
+    """Return some processes and all their descendants. One scan of the host's processes serves all."""
+    parents = {process.pid: process.info["ppid"] for process in psutil.process_iter(["ppid"])}
+    family = [*pids]
+    for member in family:
+        family += [pid for pid, parent in parents.items() if parent == member]
+    return family
 
 
 def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU time that these processes and their living descendants have used, in all threads."""
     total = 0.0
-    for member in (member for pid in pids for member in family_of(pid)):
+    for member in family_of(*pids):
         with contextlib.suppress(OSError):
             total += time.clock_gettime(~member << 3 | 2)  # This is Linux's id of the process's CPU clock.
     return total

@@ -12,6 +12,7 @@ import threading
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from fsspec.implementations.local import LocalFileSystem
@@ -121,9 +122,11 @@ def test_the_lock_holds_on_a_mount_that_caches_files_forever(job, on_open, monke
     check_the_lock(job)
 
 
-def test_the_type_of_the_innermost_mount_counts(monkeypatch):
+def test_the_type_of_the_innermost_mount_counts(monkeypatch, tmp_path):
     table = b"a / ext4 rw 0 0\nb /my\\040bucket fuse.gcsfuse rw 0 0\nc /my\\040bucket/disk fuseblk rw 0 0\n"
-    monkeypatch.setattr(Path, "read_bytes", lambda self: table)
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/mounts").write_bytes(table)
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
     paths = ("/my bucket/run", "/my bucket", "/my bucket2", "/my bucket/disk/run")
     assert [Storage(path).is_fuse for path in paths] == [True, True, False, False]
 

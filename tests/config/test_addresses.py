@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+import sys
 import threading
 from ipaddress import ip_address
 
@@ -36,6 +37,18 @@ def test_the_interfaces_are_those_that_iproute2_lists():
         for link in listed
     }
     assert {name: set(map(str, found)) for name, found in interfaces().items()} == expected
+
+
+@pytest.mark.skipif(not shutil.which("ip"), reason="needs iproute2")
+def test_labels_belong_to_their_interface_and_deprecated_addresses_come_last():
+    """The kernel lists the newest IPv6 address first, even if that address is about to vanish."""
+    if subprocess.run(["unshare", "-rn", "true"], capture_output=True).returncode:
+        pytest.skip("needs a network namespace")
+    added = ("fd00::1/64", "fd00::2/64 preferred_lft 0", "10.0.0.1/24 label lo:1", "fe80::1/64")
+    code = "from ftkit.config.interfaces import interfaces; print(*interfaces()['lo'])"
+    script = " && ".join([*(f"ip addr add dev lo {words}" for words in added), '"$0" -c "$1"'])
+    listed = subprocess.check_output(["unshare", "-rn", "sh", "-c", script, sys.executable, code], text=True)
+    assert listed.split() == ["10.0.0.1", "fd00::1", "fd00::2"]
 
 
 @pytest.mark.parametrize("text", ["lo", "127.0.0.0/8", "'nowhere0, lo'"])

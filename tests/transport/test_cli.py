@@ -267,29 +267,38 @@ def test_urls_name_a_source_and_maybe_a_version() -> None:
             split_url(wrong)
 
 
-def test_a_terminal_gets_a_bar_and_a_log_gets_lines() -> None:
-    from transport import Progress
-    from transport.bar import Bar
+class Screen(io.StringIO):
+    def isatty(self) -> bool:
+        return True
 
-    class Screen(io.StringIO):
-        def isatty(self) -> bool:
-            return True
 
-    reports = [
-        Progress(
-            version="v", bytes_done=n << 20, bytes_total=4 << 20, num_sources=2, elapsed_s=n, rate=1 << 20
-        )
-        for n in (0, 4)
-    ]
-    screen, log = Screen(), io.StringIO()
-    for stream in (screen, log):
-        with Bar(stream) as bar:
-            for report in reports:
-                bar(report)
-    assert "\r" in screen.getvalue()
-    assert "100 %, 4.0 MiB of 4.0 MiB, 1.0 MiB/s, 2 sources" in screen.getvalue()
-    assert screen.getvalue().endswith("\n")
-    assert log.getvalue() == ""  # The fetch ended before the first line was due.
+@pytest.mark.parametrize(("kind", "line_s"), [(Screen, 5.0), (io.StringIO, 5.0), (io.StringIO, 0.0)])
+def test_a_terminal_gets_a_bar_and_a_log_gets_lines(
+    kind: type[io.StringIO], line_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from transport import Progress, bar
+
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "100")
+    monkeypatch.delenv("FORCE_COLOR", raising=False)
+    monkeypatch.setattr(bar, "LINE_S", line_s)
+    with bar.Bar(stream := kind()) as show:
+        for done in (0, 4_000_000):
+            show(
+                Progress(
+                    version="v", bytes_done=done, bytes_total=4_000_000, num_sources=2, elapsed_s=1, rate=1
+                )
+            )
+    text = stream.getvalue()
+    if kind is Screen:
+        assert all(part in text for part in ("\r", "━", "100%", "4.0/4.0 MB", "2 sources"))
+    elif line_s:
+        assert text == ""  # The fetch has ended before the first line was due.
+    else:
+        assert [line.split()[:3] for line in text.splitlines()] == [
+            ["0%", "0.0/4.0", "MB"],
+            ["100%", "4.0/4.0", "MB"],
+        ]
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("5", 5), ("5s", 5), ("500ms", 0.5), ("1h30m", 5400)])

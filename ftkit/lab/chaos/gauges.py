@@ -1,17 +1,15 @@
 """Detect leaks in a long run: file descriptors, threads and memory of processes, and etcd's size.
 
-The readings come from /proc, and only their growth is checked. A process that has exited has no reading.
+Only the growth of the readings is checked. A process that has exited has no reading.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from pathlib import Path
 
 import msgspec
-
-_PAGE_KIB = 4
+import psutil
 
 
 class Growth(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,11 +87,11 @@ def leaks(growth: Sequence[Growth], etcd_bytes: Sequence[int]) -> list[str]:
 
 def read(pid: int) -> dict[str, int]:
     """Return the resource usage of a process, or an empty dict if it has exited or is inaccessible."""
-    folder = Path(f"/proc/{pid}")
-    with contextlib.suppress(OSError, IndexError):  # `statm` is empty while a process is exiting.
+    with contextlib.suppress(psutil.Error):
+        process = psutil.Process(pid)
         return {
-            "descriptors": sum(1 for _ in (folder / "fd").iterdir()),
-            "threads": sum(1 for _ in (folder / "task").iterdir()),
-            "rss_kib": int((folder / "statm").read_text().split()[1]) * _PAGE_KIB,
+            "descriptors": process.num_fds(),
+            "threads": process.num_threads(),
+            "rss_kib": process.memory_info().rss >> 10,
         }
     return {}

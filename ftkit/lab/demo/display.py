@@ -5,10 +5,14 @@ This module only displays the contents of the journals. It makes no decisions.
 
 from __future__ import annotations
 
-import importlib.util
 import itertools
 from collections import deque
 from typing import TextIO
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
 
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line
@@ -19,10 +23,8 @@ RATE_OVER_S = 3.0
 
 
 def open_display(out: TextIO, now: float) -> Display:
-    """Return the live table for a terminal when rich is installed, plain lines otherwise."""
-    if out.isatty() and importlib.util.find_spec("rich") is not None:
-        return LiveDisplay(out, now)
-    return Display(out, now)
+    """Return the live table for a terminal, and plain lines otherwise."""
+    return LiveDisplay(out, now) if out.isatty() else Display(out, now)
 
 
 class Narrator:
@@ -116,9 +118,6 @@ class LiveDisplay(Display):
     """A display that continuously redraws a table of replicas, with the latest events below it."""
 
     def __init__(self, out: TextIO, now: float) -> None:
-        from rich.console import Console
-        from rich.live import Live
-
         super().__init__(out, now)
         self._notes: deque[str] = deque(maxlen=_SHOWN_NOTES)
         self._live = Live(console=Console(file=out), refresh_per_second=8, transient=False)
@@ -130,10 +129,6 @@ class LiveDisplay(Display):
 
     def update(self, history: History, replicas: tuple[str, ...], now: float) -> None:
         """Redraw the table and the latest events."""
-        from rich.console import Group
-        from rich.table import Table
-        from rich.text import Text
-
         colours = {"training": "green", "frozen": "magenta", "killed, restarting": "red", "left": "dim"}
         table = Table(title="ftkit demo", title_justify="left", expand=False)
         for name in ("replica group", "state", "pid"):

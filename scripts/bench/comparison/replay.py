@@ -91,7 +91,7 @@ class TraceReplay:
     def _change(self, period: Period) -> None:
         if self._failure == "notice":
             self._give_notice(period.lost)
-        family = [pid for node in period.lost for pid in family_of(self._pids.pop(node))]
+        family = family_of(*map(self._pids.pop, period.lost))
         signal_all(family, signal.SIGSTOP)  # No process may live to report the death of another.
         self._changed_at = time.monotonic()
         self._full_steps.clear()
