@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from ftkit.algorithms.optimizer import Optimizer
     from ftkit.data.counting import enumerate as enumerate  # `import *` must not replace Python's.
     from ftkit.data.lanes.dataset import Lanes
-    from ftkit.data.parts import parts
     from ftkit.data.samples.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
     from ftkit.groups.gloo import ProcessGroupGloo
@@ -31,7 +30,8 @@ if TYPE_CHECKING:
     from ftkit.local.local_sgd import LocalSGD
     from ftkit.loop.savepoint import Savepoint
     from ftkit.manager import Manager
-    from ftkit.preparation.planned_sum import PlannedSum
+    from ftkit.preparation.parts.planned_sum import PlannedSum
+    from ftkit.preparation.parts.running import parts
     from ftkit.preparation.prepare import prepare
 
 _HOMES = {
@@ -56,8 +56,8 @@ _HOMES = {
     "clip_grad_norm_": "ftkit.algorithms.clip",
     "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
-    "parts": "ftkit.data.parts",
-    "PlannedSum": "ftkit.preparation.planned_sum",
+    "parts": "ftkit.preparation.parts.running",
+    "PlannedSum": "ftkit.preparation.parts.planned_sum",
     "prepare": "ftkit.preparation.prepare",
     "replicate": "ftkit.algorithms.hsdp",
 }

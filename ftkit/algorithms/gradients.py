@@ -198,7 +198,7 @@ class Bucket:
         """Free the host memory that is kept for the next pass."""
         self._lent = None
 
-    def fill(self, divisor: int = 1) -> torch.Tensor:
+    def fill(self, divisor: float = 1) -> torch.Tensor:
         """Copy this replica group's gradients into the flat tensor, and return that tensor.
 
         Each gradient is divided by `divisor`. A missing gradient becomes zeros.
@@ -248,7 +248,7 @@ class Bucket:
         """
         self._copy(1)
 
-    def _copy(self, divisor: int) -> None:
+    def _copy(self, divisor: float) -> None:
         into = []
         own = []
         with _not_recorded():
@@ -260,7 +260,7 @@ class Bucket:
                     own.append(grad if type(grad) is torch.Tensor else local(grad))
         self._write(into, own, divisor)
 
-    def _write(self, into: list[torch.Tensor], own: list[torch.Tensor], divisor: int) -> None:
+    def _write(self, into: list[torch.Tensor], own: list[torch.Tensor], divisor: float) -> None:
         self.is_complete = len(own) == len(self.parameters)
         with _not_recorded():
             if divisor == 1:

@@ -143,7 +143,7 @@ class Replica:
 
         The replicas compare these descriptions, to make sure that they all use the same options.
         """
-        self._planned = BucketCache(self._make_buckets)
+        self._bucket_cache = BucketCache(self._make_buckets)
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
         self._skips_unused = False
@@ -203,7 +203,7 @@ class Replica:
         manager.on_abort(self._roll_back)
         manager.on_heal(self._healed)
         self._runtime.add_feature(self.buffers)
-        self._runtime.add_feature(self._planned)
+        self._runtime.add_feature(self._bucket_cache)
 
     # -- what scripts and adapters call --------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class Replica:
         if self._codec is not None:
             raise ConfigError("register_comm_hook cannot be combined with should_quantize")
         self._reduce_dtype = dtype_of_hook(state, hook) or self._reduce_dtype
-        self._planned.clear()
+        self._bucket_cache.clear()
 
     @contextmanager
     def forward_pass(self) -> Iterator[None]:
@@ -319,8 +319,8 @@ class Replica:
         self._gradient_hooks = []
         self._batch_norms.remove()
         self._runtime.remove_feature(self.buffers)
-        self._runtime.remove_feature(self._planned)
-        self._planned.clear()
+        self._runtime.remove_feature(self._bucket_cache)
+        self._bucket_cache.clear()
 
     def watch(self, module: nn.Module) -> None:
         """Install hooks so that a training forward pass of `module` starts the step.
@@ -419,7 +419,7 @@ class Replica:
         if trained != self._trained:
             self._trained = trained
             self._names = {parameter: name for parameter, name in averaged.items() if parameter.requires_grad}
-            self._planned.clear()
+            self._bucket_cache.clear()
 
     @property
     def _is_only_copy(self) -> bool:
@@ -433,10 +433,10 @@ class Replica:
     def _buckets(self) -> list[Bucket]:
         """The groups of gradients that are each averaged with one all-reduce."""
         if self._is_only_copy:
-            self._planned.release()
+            self._bucket_cache.release()
             return []
         differ = self._runtime.shardings_differ()
-        buckets = self._planned.get(shardings_differ=differ)
+        buckets = self._bucket_cache.get(shardings_differ=differ)
         if buckets:
             buckets[-1].carry_flag(self.buffers.uses_bucket_flag and not differ)
         return buckets
@@ -703,7 +703,10 @@ class Replica:
         running.wait_for_streams()
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
-        divisor = 1 if two_goes else self._runtime.num_contributors()
+        share = self._passes.divisor.share
+        divided_by = share if two_goes else self._runtime.num_contributors()
+        divisor = divided_by / share
+        self._passes.divisor.take_back(bucket.parameters)  # Another model may share them.
         if bucket.has_flag:
             bucket.flag = self.buffers.needs_recheck()
         buffer = bucket.fill(divisor)
@@ -712,7 +715,7 @@ class Replica:
         differ = self._runtime.shardings_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
         call = self._runtime.reduce_bucket(
-            buffer, bucket.refill, last, divided_by=divisor, codec=self._codec, parts=parts
+            buffer, bucket.refill, last, divided_by=divided_by, codec=self._codec, parts=parts
         )
         running.sent.append(call)
 
@@ -734,6 +737,8 @@ class Replica:
         may_lack = self._model.sparse or not all(map(attrgetter("is_complete"), running.buckets))
         unused = [p for p in self._names if p.grad is None] if may_lack and not self._finds_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
+        for bucket in running.buckets:
+            self._passes.divisor.note_averaged(bucket.parameters)
         for parameter in unused:
             self._passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:

@@ -3,46 +3,44 @@
 ftkit wraps the loader that the framework would use under DDP. Fetching a batch from the wrapper begins a
 training step.
 
-A job is planned for a certain number of ranks. The batches that DDP would give to all of these ranks form one
-sequence per epoch. Each step takes the next batches of the sequence, one for each rank that takes part. If
-the planned number of replicas is present, each rank therefore gets the same batches as under DDP.
+The batches that DDP would give to all planned ranks form one sequence per epoch. `Batches.draw` asks
+`core/draw.py` which rank takes which of the next ones, records that draw in the `Ledger`, and lets the
+planner load this rank's parts. If all planned replicas are present, each rank gets the same batches as under
+DDP.
 
-The `Ledger` holds the epoch and the position in the sequence. A loop of the script ends with the sequence.
-With the setting `planned_epochs`, it ends after `len(loader)` batches, and the next loop continues there.
-With `planned_batch`, each step takes the batches of all planned ranks, and a `Planner` says who runs them.
+A loop of the script ends with the sequence. With the setting `planned_epochs`, it ends after `len(loader)`
+batches, and the next loop continues there.
 """
 
 from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import repeat
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from ftkit.core.draw import BatchRule, Draw, Part, make_draw
+from ftkit.core.ledger import Deal
+from ftkit.core.place import Place, StreamPosition
 from ftkit.core.triage import Data
 from ftkit.data.dealer import Dealer
+from ftkit.data.drawn import Drawn
 from ftkit.data.epochs import Epoch, Epochs
 from ftkit.data.lanes.source import LanedSource
-from ftkit.data.lanes.table import Owner
-from ftkit.data.ledger import Deal, Place
-from ftkit.data.parts import PlannedDraw
-from ftkit.data.planner import Planner
+from ftkit.data.planner import Planner, Unplanned
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.shares import filler_at
 from ftkit.data.sources.indexed import IndexedEpoch
 from ftkit.data.sources.sharding import has_indices
 from ftkit.data.sources.streamed import StreamedEpoch
-from ftkit.data.stream import StreamPosition
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
 
 logger = logging.getLogger(__name__)
-
-Follow = Callable[[int | None], None]
-"""A callback for each drawn batch. It receives the number of steps left in the epoch, or None if unknown."""
 
 _NO_LANES = (
     "the stream of the loader %r is not divided into lanes, so %s, and a replica that joins or resumes "
@@ -61,7 +59,7 @@ class Batches(LoaderProxy):
     Args:
         manager: the manager of this replica.
         loader: the loader that the framework would use under DDP.
-        follow: called for each drawn batch with the number of steps left in the epoch, or None if unknown.
+        follow: called with each draw, for a framework that only iterates over this object.
         name: a name for this loader that is unique within the job.
         splits: Accelerate's `DataLoaderConfiguration`, if the loader is to be divided as Accelerate does it.
         restarts: whether `iter()` skips the rest of a partly read epoch and starts the next epoch.
@@ -87,14 +85,12 @@ class Batches(LoaderProxy):
     """
     due = 0.0
     """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
-    parts: PlannedDraw | None = None
-    """With `planned_batch`, this rank's batches of the latest draw. The iterator yields only its own one."""
 
     def __init__(
         self,
         manager: Manager,
         loader: Any,
-        follow: Follow,
+        follow: Callable[[Drawn], None],
         *,
         name: str,
         splits: Any = None,
@@ -125,7 +121,7 @@ class Batches(LoaderProxy):
             manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
-        self._planner = Planner(manager, self._feed) if manager.settings.planned_batch else None
+        self._planner = Planner(manager, self._feed) if manager.settings.planned_batch else Unplanned()
         self._epochs = Epochs(
             manager,
             self._feed,
@@ -139,7 +135,7 @@ class Batches(LoaderProxy):
             planner=self._planner,
         )
         self._loader = self._epochs.loader
-        if self._epochs.lanes and manager.settings.planned_epochs and not self._planner:
+        if self._epochs.lanes and self._has_fixed_loops:
             logger.warning(_UNPLANNED, name)
         self._loop: int | None = None
         """The number of the epoch that the script's current `for` loop is reading.
@@ -151,7 +147,7 @@ class Batches(LoaderProxy):
         self._votes_before = 0
         """The ledger's number of votes when the current loop began."""
         self._is_exhausted = False
-        self._planned: int | None = None
+        self._loop_length: int | None = None
         """The number of draws after which the current loop ends, or None if it ends with the data."""
         self._note = _NO_LANES if isinstance(getattr(loader, "dataset", loader), IterableDataset) else ""
         if is_plain and has_indices(loader) and length_of(loader) is None:
@@ -166,13 +162,11 @@ class Batches(LoaderProxy):
 
     def name_seeds(self, name: str) -> None:
         """Give the random numbers of `planned_batch` a name that is the same in all processes."""
-        if self._planner:
-            self._planner.name = name
+        self._planner.name = name
 
     def fix_takers(self) -> None:
         """Give a planned rank's batches from this loader and from others to the same present rank."""
-        if self._planner:
-            self._planner.fix_takers()
+        self._planner.rotates = False
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -187,8 +181,13 @@ class Batches(LoaderProxy):
         """Whether the script has divided the data, so that each rank trains on all batches of its loader."""
         return self._epochs.division.has_shares
 
+    @property
+    def _has_fixed_loops(self) -> bool:
+        """Whether a loop ends after `len(loader)` draws. With a plan, it does so by itself."""
+        return self._manager.settings.planned_epochs and not self._manager.settings.planned_batch
+
     def _describe_left(self) -> str:
-        return self._epochs.describe_left(self._planned) if self._planned else ""
+        return self._epochs.describe_left(self._loop_length) if self._loop_length else ""
 
     @property
     def _place(self) -> Place:
@@ -257,38 +256,27 @@ class Batches(LoaderProxy):
         return self._epochs.look()
 
     def __next__(self) -> Any:
-        """Return this rank's next batch. If no training step is running, begin one first."""
-        self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
-        self._stop_at_end()  # without beginning a step, because the peers may have finished
-        self._runtime.start_step()
-        self._follow_framework()
-        if self._planner:
-            self._planner.agree()
-        while True:
-            self._stop_at_end()
-            if self._epochs.lanes:
-                return self._draw_from(self._epochs.lanes)
-            self._epochs.divide()
-            own = self._manager.replica_id, self._feed.rank
-            owners = self._feed.owners() if self._epochs.source.is_shared else [own]
-            if self._planner and self._epochs.source.is_shared:
-                owners = self._planner.takers(owners, self._ledger.head.index)
-            epoch, total = self._epochs.read(len(owners))
-            start = self._ledger.head
-            if self._loop is None:
-                is_planned = self._manager.settings.planned_epochs and self._epochs.source.is_shared
-                self._planned = length_of(self) if is_planned and not self._planner else None
-                # If the rest of the epoch has just been skipped, this loop must end with it.
-                if total == 0 or not (self._ledger.after or self._place).within.ended(total):
-                    self._loop = max(start.loop, self._next_loop)
-            if not start.within.ended(total):
-                return self._draw(epoch, start, owners, total)
-            self._epochs.move_to(start.wrapped(total, self._planned))
-
-    def _stop_at_end(self) -> None:
-        if self.is_at_end:
-            self.end_loop()
+        """Return this rank's own batch of the next draw."""
+        if (drawn := self.draw()) is None:
             raise StopIteration
+        self._follow(drawn)
+        return drawn.batch
+
+    def draw(self) -> Drawn | None:
+        """Return the next draw, or None at the end of the loop. If no step is running, begin one first."""
+        self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
+        if not self.is_at_end:  # The end begins no step, because the peers may have finished.
+            self._runtime.start_step()
+            self._follow_framework()
+            self._planner.agree()
+        while not self.is_at_end:
+            lanes = self._epochs.lanes
+            if drawn := self._draw_from_lanes(lanes) if lanes else self._draw_from_epoch():
+                self.index = drawn.draw.start.index
+                self.stands_in = drawn.members[-1].is_filler
+                return drawn
+        self.end_loop()
+        return None
 
     def end_loop(self) -> None:
         """Stop the workers of the script's current loop."""
@@ -320,97 +308,68 @@ class Batches(LoaderProxy):
             if self._place.index:
                 self._epochs.restart(self._place.loop + 1)
 
-    def _draw(self, epoch: Epoch, start: Place, owners: list[Owner], total: int | None) -> Any:
-        """Take the epoch's next positions, one for each of `owners`, and return this rank's batch."""
-        count = len(owners)
+    def _draw_from_epoch(self) -> Drawn | None:
+        """Draw the epoch's next batches. If it has none left, move on to the next epoch and return None."""
+        self._epochs.divide()
         is_shared = self._epochs.source.is_shared
-        spans, within = start.within.take(count, total)
-        positions = [at for span in spans for at in range(*span)]
-        after = self._place_after(start, within, total)
-        if is_shared:
-            self._deal_shared(epoch, start, after, owners, positions)
-        else:
-            self._deal_own(epoch, start, after, spans)
-        self.index = start.index
-        self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
+        ranks = (
+            self._feed.ranks() if is_shared else [(one, self._feed.rank) for one in self._runtime.takers()]
+        )
+        rule = self._planner.rule(ranks) if is_shared else BatchRule(is_shared=False)
+        count = rule.count(ranks)
+        epoch, total = self._epochs.read(count)
+        start = self._ledger.head
+        if self._loop is None:
+            self._loop_length = length_of(self) if self._has_fixed_loops and is_shared else None
+            # If the rest of the epoch has just been skipped, this loop must end with it.
+            if total == 0 or not (self._ledger.after or self._place).within.ended(total):
+                self._loop = max(start.loop, self._next_loop)
+        if start.within.ended(total):
+            self._epochs.move_to(start.wrapped(total, self._loop_length))
+            return None
 
-        filler = filler_at(epoch, positions[0]) if self.has_shares else []
+        draw = make_draw(start, ranks, total, rule)
+        deal = Deal(draw, partial(self._label, epoch, start), Data.MOVABLE if is_shared else Data.FIXED)
+        self._feed.deal(deal, self._place_after(start, draw.after, total))
+        self.due = is_shared * draw.after.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
-            if filler:
-                batch = self._take_filler(start, owners, filler[0])
-            elif self._planner:
-                batch = self._take_planned(self._planner, epoch, start, owners, positions)
-            else:
-                batch = self._take_one(epoch, owners, positions)
+            drawn = self._load(epoch, draw, rule, self._steps_left(draw, count, total))
+        self._check_draw(epoch, start, draw.parts[0].first, count, drawn.batch)
+        if draw.after.ended(total):
+            self._epochs.settle(start.epoch, draw.after.position)
+        return drawn
 
-        self._check_draw(epoch, start, positions[0], count, batch)
-        if within.ended(total):
-            self._epochs.settle(start.epoch, within.position)
-        left = within.left(self._epochs.promised if total is None else total)
-        steps_left = None if left is None else -(-left // count)
-        self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
-        return batch
+    def _steps_left(self, draw: Draw, count: int, total: int | None) -> int | None:
+        if self._loop_length:
+            return max(0, self._loop_length - draw.start.index - 1)
+        left = draw.after.left(self._epochs.promised if total is None else total)
+        return None if left is None else -(-left // count)
 
     def _place_after(self, start: Place, within: StreamPosition, total: int | None) -> Place:
         """Return the job's place after a draw. A loader that is rebuilt leaves no batch to its next epoch."""
-        after = start.drawn(within).wrapped(total, self._planned)
+        after = start.drawn(within).wrapped(total, self._loop_length)
         if self._is_rebuilt and not after.index and after.within.position:
             skipped = after.num_skipped + (within.left(total) or 0)
             return Place(after.epoch + 1, lag=after.lag - 1, skipped_before=skipped)
         return after
 
-    def _deal_shared(
-        self, epoch: Epoch, start: Place, after: Place, owners: list[Owner], positions: list[int]
-    ) -> None:
-        """Record a draw from the sequence that all replicas share."""
+    def _label(self, epoch: Epoch, start: Place, part: Part) -> str:
+        """Return the words with which a user finds the samples of a part."""
+        replica = part.taker[0]
+        is_shared = self._epochs.source.is_shared
+        is_known = (is_shared or replica == self._manager.replica_id) and not self.has_shares
+        if is_known and isinstance(epoch, IndexedEpoch):
+            return f"dataset indices {epoch.order.indices(part.first)}"
+        return f"batch {part.first} of epoch {start.epoch}" + ("" if is_shared else f" on {replica}")
 
-        def label(share: int) -> str:
-            if isinstance(epoch, IndexedEpoch) and not self.has_shares:
-                return f"dataset indices {epoch.order.indices(positions[share])}"
-            return f"batch {positions[share]} of epoch {start.epoch}"
-
-        padded = len(positions) if self._planner else len(owners)  # No planned rank stands in.
-        self._feed.deal(start, after, owners[: len(positions)], positions, padded, label=label)
-
-    def _deal_own(self, epoch: Epoch, start: Place, after: Place, spans: Sequence[tuple[int, int]]) -> None:
-        """Record a draw in which each replica reads the same position of a loader of its own."""
-        takers = self._runtime.takers()
-        position = spans[0][0]
-
-        def label(share: int) -> str:
-            is_mine = takers[share] == self._manager.replica_id
-            if isinstance(epoch, IndexedEpoch) and is_mine and not self.has_shares:
-                return f"dataset indices {epoch.order.indices(position)}"
-            return f"batch {position} of epoch {start.epoch} on {takers[share]}"
-
-        self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
-
-    def _begin_batch(self, *, stands_in: bool, mutes: bool = False) -> None:
-        self.stands_in = stands_in
-        self._passes.begin_batch(is_last=True, stands_in=stands_in, mutes=mutes)
-
-    def _slot_in(self, owners: list[Owner]) -> int:
-        return owners.index((self._manager.replica_id, self._feed.rank))
-
-    def _take_one(self, epoch: Epoch, owners: list[Owner], positions: list[int]) -> Any:
-        """Load this rank's batch. If the epoch has too few, repeat another rank's batch as a filler."""
-        slot = self._slot_in(owners)
-        self._begin_batch(stands_in=slot >= len(positions))
-        return epoch.get(positions[slot % len(positions)], len(owners))
-
-    def _take_planned(
-        self, planner: Planner, epoch: Epoch, start: Place, owners: list[Owner], positions: list[int]
-    ) -> Any:
-        """Load the batches that this rank runs for the planned ranks, and return its own."""
-        self._begin_batch(stands_in=False)
-        return self._plan(planner.draw_of(start, planner.load(epoch, start, positions, owners), owners))
-
-    def _take_filler(self, start: Place, owners: list[Owner], filler: Any) -> Any:
-        """Return a batch that gets no gradient, because this rank's share is shorter than the others."""
-        self._begin_batch(stands_in=True, mutes=True)
-        if self._planner:
-            return self._plan(self._planner.draw_of(start, {self._slot_in(owners): filler}, owners))
-        return filler
+    def _load(self, epoch: Epoch, draw: Draw, rule: BatchRule, left: int | None) -> Drawn:
+        """Load this rank's parts. If its own share of the data has ended, it gets a filler."""
+        own = draw.of(self._feed.me)
+        filler = filler_at(epoch, own[0].first) if self.has_shares else []
+        if filler:
+            own = [own[0]._replace(weight=0)]
+        self._passes.begin_batch(is_last=True, stands_in=not own[0].weight, mutes=bool(filler))
+        return self._planner.hand_out(draw, own, filler or self._planner.load(epoch, draw, own, rule), left)
 
     def _check_draw(self, epoch: Epoch, start: Place, first: int, count: int, batch: Any) -> None:
         """Show a draw that begins at the position `first` to the checks of the data's order."""
@@ -422,48 +381,31 @@ class Batches(LoaderProxy):
             head = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
             self._feed.note_first(head)
 
-    def _plan(self, parts: PlannedDraw) -> Any:
-        """Keep the parts of a draw, and return this rank's own batch."""
-        self.parts = parts
-        return parts.members[-1].batch
-
-    def _draw_from(self, lanes: LanedSource) -> Any:
-        """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
+    def _draw_from_lanes(self, lanes: LanedSource) -> Drawn | None:
+        """Draw from lanes. They decide which slots have a batch, so the ledger's positions only count."""
         start = self._ledger.head
-        owners = self._feed.owners(is_moved=False)
-        takers = self._feed.owners()
-        if self._planner:  # A lane stays with one rank, because a move takes a replay.
-            takers = self._planner.takers(takers, 0)
+        ranks = self._feed.ranks()
+        rule = self._planner.rule(ranks)._replace(rotates=False)  # To move a lane takes a replay.
         with self._runtime.spend(Use.DATA):
-            draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank), takers)
+            found = lanes.deal(start, self._feed.ranks(is_moved=False), self._feed.me, rule.takers(ranks, 0))
         if self._loop is None:
             self._loop = max(start.loop, self._next_loop)
-        if not draw.served:  # The lanes are empty, or their last batches were skipped.
+        if not found.served:  # The lanes are empty, or their last batches were skipped.
             self._epochs.move_to(start.restarted(start.loop + 1))
-            return next(self)
-        spans, within = start.within.take(len(draw.served), None)
-        after = start.restarted(start.loop + 1) if draw.is_last else start.drawn(within)
-        self._feed.deal(
-            start,
-            after,
-            draw.served,
-            [at for span in spans for at in range(*span)],
-            0 if self._planner else len(owners),
-            label=lambda share: lanes.label(start.epoch, draw.spots[share : share + 1]),
-            mobility=Data.LENDABLE,
-            skipped_in_lane=draw.num_skipped,
-        )
-        self.index = start.index
-        batch = copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
-        self.stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
-        if self._planner:
-            loaded = {slot: copy.copy(one) for slot, one in batch.items()}
-            batch = self._plan(self._planner.draw_of(start, loaded, takers, draw.idle))
-            self.stands_in = min(loaded) in draw.idle
+            return None
+
+        def label(part: Part) -> str:
+            at = found.served.index(part.slot)
+            return lanes.label(start.epoch, found.spots[at : at + 1])
+
+        draw = make_draw(start, ranks, None, rule._replace(served=found.served))
+        after = start.restarted(start.loop + 1) if found.is_last else start.drawn(draw.after)
+        self._feed.deal(Deal(draw, label, Data.LENDABLE, found.num_skipped), after)
+        own = draw.of(self._feed.me)
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
-        self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=True)
-        self._follow(0 if draw.is_last else None)
-        return batch
+        self._passes.begin_batch(is_last=True, stands_in=not own[0].weight, mutes=True)
+        batches = [copy.copy(found.batches[part.slot]) for part in own]  # A repeat needs any popped keys.
+        return self._planner.hand_out(draw, own, batches, 0 if found.is_last else None)
 
     def _warn_of_costs(self) -> None:
         if self._note and self._ledger.num_votes and not (self.has_shares or self._epochs.lanes):
@@ -477,14 +419,13 @@ class Batches(LoaderProxy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data position after the last committed step, and the RNG states used for shuffling."""
-        planned = self._planner.state_dict() if self._planner else {}
+        planned = self._planner.state_dict()
         return {**self._epochs.state_dict(), **planned, "loop": max(self._loop or 0, self._next_loop)}
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""
         self._epochs.load_state_dict(state)
-        if self._planner:
-            self._planner.load_state_dict(state)
+        self._planner.load_state_dict(state)
         self._loop = None
         if "batches" in state:
             self._next_loop = state["loop"]

@@ -6,11 +6,12 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
+from ftkit.core.draw import Taker
+from ftkit.core.ledger import TRIES, Deal
+from ftkit.core.place import Place, num_positions
 from ftkit.core.triage import Data
 from ftkit.data.discovery.stream_check import hash_of
 from ftkit.data.feed import Feed
-from ftkit.data.ledger import TRIES, Deal, Place
-from ftkit.data.stream import num_positions
 from ftkit.errors import FtkitError
 from ftkit.manager import Manager
 
@@ -51,10 +52,15 @@ class Dealer(Feed):
         self.rank = 0
         self.num_ranks = 1
 
-    def owners(self, *, is_moved: bool = True) -> list[tuple[str, int]]:
-        """Return the replica and the rank that take each batch of a draw, or that would without a repeat."""
+    def ranks(self, *, is_moved: bool = True) -> list[Taker]:
+        """Return the present ranks in the order in which they take batches, or would without a repeat."""
         takers = self._runtime.takers() if is_moved else self._runtime.step_members()
         return [(taker, rank) for taker in takers for rank in range(self._ranks.get(taker, self.num_ranks))]
+
+    @property
+    def me(self) -> Taker:
+        """This rank."""
+        return self._manager.replica_id, self.rank
 
     @property
     def has_unequal_groups(self) -> bool:
@@ -68,68 +74,35 @@ class Dealer(Feed):
         self._asked.add(key)
         return is_new
 
-    def deal(
-        self,
-        start: Place,
-        after: Place,
-        served: list[tuple[str, int]],
-        positions: list[int],
-        count: int,
-        *,
-        label: Callable[[int], str],
-        mobility: Data = Data.MOVABLE,
-        skipped_in_lane: int = 0,
-    ) -> None:
-        """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
+    def deal(self, deal: Deal, after: Place) -> None:
+        """Record a draw, after which the job is at the place `after`, and weigh this rank's gradients.
+
+        Ranks that hold copies of the model each have their own weight. With several loaders, the largest
+        one counts, so that a filler from one of them does not cancel a real batch from another.
+        """
         if not self.ledger.deals:
             self._own_ranks = []
             self._first_hash = 0
-        takers = [taker for taker, _ in served]
-        deal = Deal(
-            start.epoch,
-            takers,
-            lambda i: [(positions[i], positions[i] + 1)],
-            mobility,
-            label,
-            skipped_in_lane,
-        )
         self.ledger.draw(after, deal)
-        self._own_ranks += [rank for taker, rank in served if taker == self._manager.replica_id]
+        if deal.mobility is Data.FIXED:
+            return
+        self._own_ranks += [part.taker[1] for part in deal.draw.held_by([self._manager.replica_id])]
         own = self._own_ranks.count(self.rank) if self._runtime.copies > 1 else len(self._own_ranks)
         if own and len(self.ledger.deals) > 1:  # A copy that follows real batches is part of the gradient.
             own = len(self.ledger.deals) * (1 if self._runtime.copies > 1 else self.num_ranks)
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
-        weight = self.num_ranks if mobility is Data.LENDABLE and own else own
-        is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
+        weight = self.num_ranks if deal.mobility is Data.LENDABLE and own else own
+        is_uneven = bool(self._ranks) or any(one.draw.is_weighted for one in self.ledger.deals)
         self._passes.note_share(self.name, weight, is_uneven=is_uneven)
-        if self.is_new("deal", start) and (after.epoch > start.epoch or self._is_weighted()):
-            self._bind()
+        if not self.is_new("deal", deal.draw.start):
+            return
+        if self._is_weighted():
+            self.bind(float(max(weight for weight, _ in self._passes.shares.values())))
+        elif after.epoch > deal.draw.start.epoch:  # No later step could train on a dead replica's batch.
+            self.bind(None)
 
     def _is_weighted(self) -> bool:
         return any(is_uneven for _, is_uneven in self._passes.shares.values())
-
-    def _bind(self) -> None:
-        """Make sure that the current step is repeated if a replica dies during the step.
-
-        This is used when no later step could train on the dead replica's batch, for example at the end of an
-        epoch.
-
-        If the replicas have unequal numbers of batches, each replica's gradients are weighted by its number.
-        Ranks that hold copies of the model each have their own weight. With several loaders, the largest
-        number counts, so that a filler from one of them does not cancel a real batch from another.
-        """
-        manager = self._manager
-        try:
-            if self._is_weighted():
-                manager.set_weight(float(max(weight for weight, _ in self._passes.shares.values())))
-            else:
-                self._runtime.gather(0)
-            if manager.members() != self._runtime.step_members():
-                raise FtkitError(
-                    "a replica has died during the last step of an epoch, so the step is repeated"
-                )
-        except FtkitError as error:
-            manager.report_error(error, at_once=False)
 
     def exchange(self, payload: bytes) -> list[bytes] | None:
         """All-gather bytes over all ranks, or make the step fail and return None."""
@@ -206,8 +179,8 @@ class Dealer(Feed):
         near = _FAR - highest((_FAR - reached) * has_failed)
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
-            shares = [(deal, i) for deal in self._failed_deals for i in range(len(deal.takers))]
-            labels = "; ".join(deal.label(i) for deal, i in shares if max(deal.share(i))[0] < near)
+            parts = [(deal, part) for deal in self._failed_deals for part in deal.draw.parts]
+            labels = "; ".join(deal.label(one) for deal, one in parts if one.first < near and not one.is_copy)
             text = _DISPUTED % (num_positions(skipped), self.name, TRIES, labels)
             logger.warning("%s", text)
             self._runtime.log_event("skipped", text)

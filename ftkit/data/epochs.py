@@ -13,16 +13,15 @@ from typing import Any
 
 import msgspec
 
+from ftkit.core.place import Place, StreamPosition, num_positions
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery.division import Division
 from ftkit.data.discovery.division_policy import DivisionPolicy
 from ftkit.data.discovery.order_check import OrderCheck
 from ftkit.data.discovery.stream_check import StreamCheck
-from ftkit.data.lanes.planned import PlannedLanes
-from ftkit.data.lanes.source import LanedSource, laned_loader
-from ftkit.data.ledger import Place
-from ftkit.data.planner import Planner
+from ftkit.data.lanes.source import laned_loader
+from ftkit.data.planner import Unplanned
 from ftkit.data.positions import OwnPositions, parts_of
 from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
@@ -32,7 +31,6 @@ from ftkit.data.sources.indexed import IndexedEpoch, IndexedSource, batch_size_o
 from ftkit.data.sources.replay import Replay
 from ftkit.data.sources.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
 from ftkit.data.sources.streaming_libraries import library_of, undivide
-from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, loops_of, state_of
@@ -59,7 +57,7 @@ class Epochs(Feature):
         sets_epoch: Callable[[], bool],
         divided: bool | None,
         is_split: bool,
-        planner: Planner | None,
+        planner: Unplanned,
     ) -> None:
         self._manager = manager
         self._runtime = loader_interface(manager)
@@ -129,7 +127,7 @@ class Epochs(Feature):
         split = None
         planned = self._planned_size()
         laned = laned_loader(loader)
-        kind = PlannedLanes if self._planner else LanedSource
+        kind = self._planner.lanes
         self.lanes = None if laned is None else kind(laned, self._dealer.exchange, self._replay, planned)
         """The supplier of the batches if the loader reads lanes. `_source` then opens no epoch."""
         if self.lanes and getattr(self._splits, "split_batches", False):
@@ -153,7 +151,7 @@ class Epochs(Feature):
             self.source = StreamedSource(loader, self._replay, split, planned if split else 1)
         self._deals = is_dealt and sharding.sharder_of(inner) is None
         self._follow_parts(inner)
-        self._is_planned = self._is_plain or (self.source.is_shared and self.source.world_size == planned)
+        self._follows_plan = self._is_plain or (self.source.is_shared and self.source.world_size == planned)
         """Whether the loader is sharded for the job's planned world size.
 
         This replica may learn of a different planned world size when it joins the job. If this flag is True,
@@ -209,9 +207,9 @@ class Epochs(Feature):
         return max(self._world_size(), self._planned_size() if self.source.is_shared else 1)
 
     def _world_size(self) -> int:
-        if self._is_planned and isinstance(self.source, IndexedSource):
+        if self._follows_plan and isinstance(self.source, IndexedSource):
             return self.source.world_size_for(self._planned_size())
-        return self._planned_size() if self._is_planned else self.source.world_size
+        return self._planned_size() if self._follows_plan else self.source.world_size
 
     def _planned_size(self) -> int:
         return self._manager.planned_replicas() * self._dealer.num_ranks
@@ -366,8 +364,7 @@ class Epochs(Feature):
             self._counters.opening(number),
             self._ordering(number),
         ):
-            if self._planner:
-                self.source.start_afresh(number)
+            self._planner.before_opening(self.source, number)
             self._open[number] = epoch = self.source.open(number, world_size)
             self._begun[number] = {
                 "world_size": world_size,
@@ -395,9 +392,6 @@ class Epochs(Feature):
         return epoch
 
     def _ordering(self, number: int) -> AbstractContextManager[None]:
-        """Return a context in which the global generators have an epoch's seed, under `planned_batch`."""
-        if self._planner is None:
-            return nullcontext()
         return self._planner.ordering(number, is_own=self.division.has_shares or not self.source.is_shared)
 
     @contextmanager

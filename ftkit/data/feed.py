@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 
+from ftkit.core.ledger import Ledger
+from ftkit.core.place import Entry, num_positions
 from ftkit.core.triage import Data
-from ftkit.data.ledger import Entry, Ledger
-from ftkit.data.stream import num_positions
+from ftkit.errors import FtkitError
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.runtime.checks.gradient_check import DrawnBatches
 from ftkit.runtime.feature import Feature, Numbers, Poll
@@ -39,6 +40,22 @@ class Feed(Feature, DrawnBatches):
         self._owes_summary = manager.settings.planned_epochs
         self._runtime.add_feature(self)
 
+    def bind(self, weight: float | None, *, needs_all: bool = True) -> None:
+        """Give this rank's gradients a weight, or else only keep the step from being salvaged.
+
+        With `needs_all`, the step is repeated if a replica has died since it began.
+        """
+        manager = self._manager
+        try:
+            if weight is None:
+                self._runtime.gather(0)
+            else:
+                manager.set_weight(weight)  # It fails if the only member with data has died.
+            if needs_all and manager.members() != self._runtime.step_members():
+                raise FtkitError("a replica that held data of this step has died, so the step is repeated")
+        except FtkitError as error:
+            manager.report_error(error, at_once=False)
+
     def mobility(self) -> Data:
         """Return how the replicas could swap the running step's batches."""
         found = max((deal.mobility for deal in self.ledger.deals), default=Data.UNKNOWN)
@@ -50,8 +67,7 @@ class Feed(Feature, DrawnBatches):
 
     def describe_batches_of(self, replicas: Collection[str]) -> str:
         """Name the samples that these replicas have drawn in the running step."""
-        deals = self.ledger.deals
-        labels = [deal.label(i) for deal in deals for i, taker in enumerate(deal.takers) if taker in replicas]
+        labels = [deal.label(part) for deal in self.ledger.deals for part in deal.draw.held_by(replicas)]
         return f"the loader {self.name!r}: {'; '.join(labels)}" if labels else ""
 
     def skip_batches_of(self, replicas: Collection[str]) -> None:

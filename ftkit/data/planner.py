@@ -1,26 +1,28 @@
-"""Give one loader's batches to the planned ranks, and those to the ranks that are present.
+"""Load a rank's parts of a draw. This is where a job with a plan differs from one whose batch shrinks.
 
-With the setting `planned_batch`, each draw takes one batch for each planned rank, which is called a *slot*.
-The random numbers that order, load and train a batch depend only on the job's seed and on the batch's place.
+With a plan, the random numbers that order, load and train a batch depend only on the job's seed and on the
+batch's place. Without one, ftkit leaves the script's random numbers alone.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from ftkit.core.draw import BatchRule, Draw, Part, Taker
+from ftkit.core.place import Place
 from ftkit.data.copying import deep_copy_of
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery.stream_check import hash_of
-from ftkit.data.lanes.table import Owner
-from ftkit.data.ledger import Place
-from ftkit.data.part_traces import Traces
-from ftkit.data.parts import PlannedDraw, PlannedPart, Unloaded
-from ftkit.data.sources.indexed import IndexedEpoch
+from ftkit.data.drawn import Drawn, LoadedPart, Unloaded
+from ftkit.data.lanes.planned import PlannedLanes
+from ftkit.data.lanes.source import LanedSource
+from ftkit.data.sources.indexed import IndexedEpoch, IndexedSource
+from ftkit.data.sources.streamed import StreamedSource
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
 from ftkit.runtime.activity.timer import Use
@@ -45,17 +47,53 @@ _UNREPEATABLE = (
 )
 
 
-def taker_of(draw: int, slot: int, planned: int, present: int) -> int:
-    """Return the index of the rank that takes a slot. The extra batches go round from draw to draw.
+class Unplanned:
+    """Loads the one part of each rank in a job without a plan. `Planner` extends it for a job with one."""
 
-    The ranks of a group get equally many batches, which their collectives need, because `planned` and
-    `present` are multiples of the group's size.
-    """
-    return slot if slot < present else (draw * (planned - present) + slot - present) % present
+    lanes: type[LanedSource] = LanedSource
+    """The class that reads a stream in lanes."""
+    name = ""
+    """Tells this loader's random numbers from those of other loaders."""
+    rotates = True
+    """Whether a slot may go to another rank in each draw. Several loaders must agree on its taker."""
+
+    def agree(self) -> None:
+        """Run the collectives that precede a draw."""
+
+    def ordering(self, epoch: int, *, is_own: bool) -> AbstractContextManager[None]:
+        """Return the context in which the samplers shuffle an epoch, or a stream begins it.
+
+        `is_own` means that each rank has a loader of its own, which no other replica could stand in for.
+        """
+        return nullcontext()
+
+    def before_opening(self, source: IndexedSource | StreamedSource, epoch: int) -> None:
+        """Prepare a source for an epoch."""
+
+    def rule(self, ranks: Sequence[Taker]) -> BatchRule:
+        """Return how these ranks divide a sequence of batches that all of them can read."""
+        return BatchRule()
+
+    def load(self, epoch: Any, draw: Draw, own: Sequence[Part], rule: BatchRule) -> list[Any]:
+        """Return the batches of this rank's parts."""
+        return [epoch.get(part.first, rule.count(draw.ranks)) for part in own]
+
+    def hand_out(self, draw: Draw, own: Sequence[Part], batches: Sequence[Any], left: int | None) -> Drawn:
+        """Return this rank's view of a draw, which `left` more draws follow in its epoch."""
+        return Drawn(draw, [LoadedPart(batches[0], own[0].slot, is_filler=not own[0].weight)], left)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a replica that joins must know."""
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        """Load a result of `state_dict`."""
 
 
-class Planner:
-    """The seeds and the takers of one loader's batches."""
+class Planner(Unplanned):
+    """Seeds and loads the parts of one loader in a job with a plan."""
+
+    lanes = PlannedLanes
 
     def __init__(self, manager: Manager, dealer: Dealer) -> None:
         self._manager = manager
@@ -66,7 +104,6 @@ class Planner:
         self._sharing = manager.settings.group_world_size // dealer.num_ranks
         """How many consecutive ranks read the same batches."""
         self.name = dealer.name
-        """Tells this loader's random numbers from those of other loaders."""
         self._seed = self._passes.planned.seed
         self._has_told = False
         """Whether the job has named the price of an absence. This is replicated."""
@@ -75,8 +112,6 @@ class Planner:
         self._generators: Generators = {}
         self._globals: Generators = {}
         self._is_own = False
-        self._rotates = True
-        self._traces = Traces(manager)
         self._passes.note_fixed_batch()
         manager.on_commit(self._note_commit)
 
@@ -103,18 +138,11 @@ class Planner:
             return [payloads[at * ranks : (at + 1) * ranks] for at in range(members)]
         return [payloads[at::members] for at in range(members)]
 
-    def fix_takers(self) -> None:
-        """Give each slot to the same rank in every draw, so that several loaders agree on their takers."""
-        self._rotates = False
-
     def _batch_key(self, epoch: int, position: int, use: object) -> str:
         return self._seed.key(self.name, epoch, position, self._rank if self._is_own else 0, use)
 
     def ordering(self, epoch: int, *, is_own: bool) -> AbstractContextManager[None]:
-        """Return the context in which the samplers shuffle an epoch, or a stream begins it.
-
-        `is_own` means that each rank has a loader of its own, which no other replica could stand in for.
-        """
+        """Return a context in which the global generators have the epoch's seed."""
         if is_own and self._manager.planned_replicas() > 1:
             raise ConfigError(
                 f"planned_batch needs ftkit to divide the loader {self._dealer.name!r}, so that any replica "
@@ -124,41 +152,40 @@ class Planner:
         # A script that divides its data may count on its ranks' seeds being equal, or being different.
         return seeded(self._seed.key(self.name, epoch, follows_script=is_own), global_generators())
 
-    def takers(self, owners: Sequence[Owner], draw: int) -> list[Owner]:
-        """Return the present rank that takes each slot of a draw."""
+    def before_opening(self, source: IndexedSource | StreamedSource, epoch: int) -> None:
+        """Make the epoch's order independent of the epochs that this process has read before."""
+        source.start_afresh(epoch)
+
+    def rule(self, ranks: Sequence[Taker]) -> BatchRule:
+        """Return the rule with one slot for each planned rank, and say once if many passes are idle."""
         replicas = self._manager.planned_replicas()
         planned = replicas * self._dealer.num_ranks
-        if self._dealer.has_unequal_groups or len(owners) > planned:
+        if self._dealer.has_unequal_groups or len(ranks) > planned:
             raise ConfigError(f"planned_batch needs at most {replicas} replicas, with equally many ranks")
-        most = -(-planned // len(owners))
-        idle = 1 - planned / (most * len(owners))
+        most = -(-planned // len(ranks))
+        idle = 1 - planned / (most * len(ranks))
         if idle > _SMALL_PRICE and self._runtime.counts and not self._has_told:
             self._has_told = True
-            if self._manager.replica_id == owners[0][0] and not self._manager.settings.group_rank:
-                logger.warning(_PRICE, len(owners), planned, most, 100 * idle)
-        return [owners[taker_of(draw * self._rotates, slot, planned, len(owners))] for slot in range(planned)]
+            if self._manager.replica_id == ranks[0][0] and not self._manager.settings.group_rank:
+                logger.warning(_PRICE, len(ranks), planned, most, 100 * idle)
+        return BatchRule(planned, self.rotates)
 
-    def load(
-        self, epoch: Any, start: Place, positions: Sequence[int], takers: Sequence[Owner]
-    ) -> dict[int, Any]:
-        """Return this rank's batches by their slots. A short draw is padded, as by `DistributedSampler`."""
-        me = self._manager.replica_id, self._dealer.rank
-        own = {slot: positions[slot % len(positions)] for slot, taker in enumerate(takers) if taker == me}
+    def load(self, epoch: Any, draw: Draw, own: Sequence[Part], rule: BatchRule) -> list[Any]:
+        """Return the batches of this rank's parts, each of which is loaded with its own seed."""
         if not isinstance(epoch, IndexedEpoch):  # A stream cannot return to a batch.
-            return {slot: epoch.get(position, 1) for slot, position in own.items()}
-        index = min(own)
-        present = len(set(takers))
-        drawn = {position: epoch.order.indices(position) for position in own.values()}
+            return [epoch.get(part.first, 1) for part in own]
+        start = draw.start
+        drawn = {part.first: epoch.order.indices(part.first) for part in own}
 
         def is_next(position: int) -> bool:
-            draws, slot = divmod(position - positions[0], len(takers))
-            return taker_of((start.index + draws) * self._rotates, slot, len(takers), present) == index
+            draws, slot = divmod(position - draw.parts[0].first, len(draw.parts))
+            return rule.taker_of(start.index + draws, slot, len(draw.ranks)) == own[0].slot
 
         def key_of(position: int) -> str:
             return self._batch_key(start.epoch, position, "load")
 
         def get(position: int) -> Any:
-            seed(key_of(position), self._globals)  # `draw_of` or a part seeds them again.
+            seed(key_of(position), self._globals)  # `hand_out` or a part seeds them again.
             return epoch.get_seeded(position, drawn, is_next, key_of)
 
         def get_later(position: int) -> Any:
@@ -166,42 +193,37 @@ class Planner:
                 return get(position)
 
         is_checked = self._is_new and self._dealer.is_new("twice", Place())
-        if is_checked and hash_of(get(own[index])) != hash_of(get(own[index])):
+        if is_checked and hash_of(get(own[0].first)) != hash_of(get(own[0].first)):
             raise ConfigError(_UNREPEATABLE % self._dealer.name)
-        batches = {}
+        batches: list[Any] = []
         room = _AHEAD_BYTES
-        for slot, position in own.items():
+        for part in own:
             if room <= 0:
-                batches[slot] = Unloaded(partial(get_later, position))
+                batches.append(Unloaded(partial(get_later, part.first)))
             else:
-                batches[slot] = get(position)
-                size = sum(one.numel() * one.itemsize for one in tensors_within(batches[slot]))
+                batches.append(get(part.first))
+                size = sum(one.numel() * one.itemsize for one in tensors_within(batches[-1]))
                 room -= size or _AHEAD_BYTES // 4  # The size of other objects is unknown.
         return batches
 
-    def draw_of(
-        self, start: Place, batches: dict[int, Any], takers: Sequence[Owner], idle: Sequence[int] = ()
-    ) -> PlannedDraw:
-        """Return this rank's parts of a draw, in which the slots `idle` have only fillers.
+    def hand_out(self, draw: Draw, own: Sequence[Part], batches: Sequence[Any], left: int | None) -> Drawn:
+        """Return this rank's view of a draw, and seed the global generators for the code around the parts.
 
-        This also seeds the global generators for the code around the parts. All ranks then draw the same
-        numbers there, unless the script may train without `ftkit.parts`, and needs those of its own batch.
+        All ranks draw the same numbers there, unless the script may train without `ftkit.parts`, and needs
+        those of its own batch.
         """
-        place = (start.epoch, start.within.position)
         planned = self._passes.planned
         variant = self._seed.variant(self._sharing)
-        own, *members = (
-            PlannedPart(batches[slot], slot, self._batch_key(*place, slot) + variant, slot in idle)
-            for slot in sorted(batches)
+        first, *extra = (
+            LoadedPart(batch, part.slot, self._batch_key(*part.seed) + variant, not part.weight)
+            for part, batch in zip(own, batches, strict=True)
         )
-        if planned.needs_trial and not members:
-            members.append(replace(own, batch=deep_copy_of(own.batch), is_trial=True, reached={}))
-        key = self._seed.key(self.name, *place, "step") if planned.may_lack else own.key
+        if planned.needs_trial and not extra:
+            extra.append(replace(first, batch=deep_copy_of(first.batch), is_trial=True, reached={}))
+        key = self._seed.key(self.name, *own[0].seed[:2], "step") if planned.may_lack else first.key
         self._seed.begin_step(key, self._globals, is_common=planned.may_lack)
-        share = len(set(takers)) / (len(takers) - len(idle))
-        self._passes.note_parts(takers, len(batches))
-        self._traces.note_draw()
-        return PlannedDraw([*members, own], key, share, self._generators, self._traces, self._is_new)
+        self._passes.note_parts(draw, len(own))
+        return Drawn(draw, [*extra, first], left, key, self._generators, self._is_new)
 
     def state_dict(self) -> dict[str, Any]:
         """Return whether the job has named its price."""

@@ -15,14 +15,13 @@ from typing import Any
 
 import msgspec
 
+from ftkit.core.place import Place, StreamPosition
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery.division import Division
 from ftkit.data.discovery.verdict import DataKind
-from ftkit.data.ledger import Place
 from ftkit.data.proxy import length_of
 from ftkit.data.sources.indexed import IndexedEpoch
 from ftkit.data.sources.streamed import StreamedEpoch
-from ftkit.data.stream import StreamPosition
 from ftkit.errors import DataError
 
 logger = logging.getLogger(__name__)

@@ -12,6 +12,7 @@ from typing import Any
 from torch.utils.data import DistributedSampler
 
 from ftkit.data.batches import Batches
+from ftkit.data.drawn import Drawn
 from ftkit.data.proxy import length_of, patched
 from ftkit.data.sources.sharding import has_indices
 from ftkit.errors import ConfigError
@@ -50,12 +51,9 @@ class TrainingLoaders:
         """ftkit's wrappers around the training loaders. Lightning reads its batches from these wrappers."""
         self._sources: list[Any] = []
         """The loaders as the script has given them."""
-        self._remaining: dict[int, int | None] = {}
-        """How many batches each loader has left in this epoch, keyed by the loader's index.
-
-        The batch that was just yielded is not counted. The value is None if the number is unknown.
-        """
-        self._planned: list[float] = []
+        self._drawn: dict[int, Drawn] = {}
+        """Each loader's latest draw, by the loader's index."""
+        self._lengths: list[float] = []
         """The length of each loader in batches, assuming the expected number of replicas.
 
         A loader without a length has the value infinity.
@@ -105,7 +103,7 @@ class TrainingLoaders:
             for one in self.batches:
                 one.fix_takers()
         self._sources.append(loader)
-        self._planned.append(_length(batches))
+        self._lengths.append(_length(batches))
         return batches
 
     def _replace(self, number: int, loader: Any) -> None:
@@ -113,7 +111,7 @@ class TrainingLoaders:
         if loader is not batches:  # a CombinedLoader that is returned again already holds the stand-ins
             self._sources[number] = loader
             batches.replace(self._distributed(loader))
-        self._planned[number] = _length(batches)
+        self._lengths[number] = _length(batches)
 
     def _distributed(self, loader: Any) -> Any:
         """Return the loader with the DistributedSampler that Lightning would give it under DDP."""
@@ -138,12 +136,12 @@ class TrainingLoaders:
         if (fetcher := inside.fetcher_of(self._trainer)) is not None:
             fetcher.prefetch_batches = 0
         mode = inside.combined_mode(self._trainer)
-        if mode == "max_size" and len(set(self._planned)) > 1:
+        if mode == "max_size" and len(set(self._lengths)) > 1:
             raise ConfigError(
                 'FtkitStrategy does not support CombinedLoader(mode="max_size") for loaders of different '
                 'lengths: use "max_size_cycle" or "min_size"'
             )
-        if mode != "min_size" and len(self._planned) > 1 and math.inf in self._planned:
+        if mode != "min_size" and len(self._lengths) > 1 and math.inf in self._lengths:
             raise ConfigError(
                 "FtkitStrategy supports a loader without a length alongside other training loaders only in "
                 'CombinedLoader(mode="min_size")'
@@ -153,20 +151,20 @@ class TrainingLoaders:
         self._on_step()
         return int(self._trainer.current_epoch)
 
-    def _follow(self, number: int, remaining: int | None) -> None:
+    def _follow(self, number: int, drawn: Drawn) -> None:
         """Tell Lightning how long the current epoch is, after loader `number` has yielded a batch.
 
         The length changes when replicas fail or join, because the remaining batches are split among them.
         """
-        self._remaining[number] = remaining
+        self._drawn[number] = drawn
         if self.runner is not None and number == len(self.batches) - 1:
-            self.runner.begin_transfer([one.parts for one in self.batches if one.parts is not None])
+            self.runner.begin_transfer([one for _, one in sorted(self._drawn.items())])
         if inside.combined_mode(self._trainer) == "min_size":
             if number == len(self.batches) - 1:
-                known = [left for left in self._remaining.values() if left is not None]
-                self._set_length(min(known, default=None), min(self._planned))
-        elif number == self._planned.index(max(self._planned)):
-            self._set_length(remaining, max(self._planned))
+                known = [one.steps_left for one in self._drawn.values() if one.steps_left is not None]
+                self._set_length(min(known, default=None), min(self._lengths))
+        elif number == self._lengths.index(max(self._lengths)):
+            self._set_length(drawn.steps_left, max(self._lengths))
 
     def _set_length(self, remaining: int | None, planned: float) -> None:
         trainer = self._trainer

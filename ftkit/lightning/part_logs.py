@@ -18,7 +18,7 @@ import torch
 from msgspec.structs import replace
 
 from ftkit.algorithms.torch_inside import outside_compiler
-from ftkit.data.parts import PlannedPart
+from ftkit.data.drawn import LoadedPart
 from ftkit.data.proxy import patched
 from ftkit.lightning import lightning_inside as inside
 from ftkit.manager import Manager, adapter_interface, passes_of
@@ -66,12 +66,12 @@ class PartLogs(Feature):
         self._epoch = 0
         self._totals: dict[str, tuple[float, int]] = {}
         """For each key, the epoch's value and number of samples. A mean is kept as a weighted sum."""
-        self._running: tuple[PlannedPart, Any, bool] | None = None
+        self._running: tuple[LoadedPart, Any, bool] | None = None
         self._untraced = outside_compiler(self._log)  # A compiled module must always find the same function.
         adapter_interface(manager).add_feature(self)
 
     @contextmanager
-    def collecting(self, part: PlannedPart, batch: Any, *, is_own: bool) -> Iterator[None]:
+    def collecting(self, part: LoadedPart, batch: Any, *, is_own: bool) -> Iterator[None]:
         """Collect what the block logs for one part."""
         running = part, batch, is_own
         with (

@@ -10,17 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
-from ftkit.data.part_watch import Marks, marks_of
-from ftkit.data.parts import Parts, PlannedDraw, PlannedPart, Unloaded
+from ftkit.data.drawn import Drawn, LoadedPart, Unloaded
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.attributes import is_from_lightning
 from ftkit.lightning.part_logs import PartLogs
 from ftkit.manager import Manager, passes_of
+from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.traces import Traces
+from ftkit.preparation.parts.watch import Marks, marks_of
 from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.seeds import global_generators, seed, seeded
 
@@ -30,26 +32,26 @@ _EDITED = (
 )
 
 
-def _transfer_key(part: PlannedPart) -> str:
+def _transfer_key(part: LoadedPart) -> str:
     return f"{part.key}/transfer"
 
 
 class _ModuleParts(Parts):
     """The parts of a `LightningModule`, whose hooks move each batch, and whose logs cover all batches."""
 
-    def __init__(self, manager: Manager, draw: PlannedDraw, trainer: Any, logs: PartLogs) -> None:
-        super().__init__(manager, draw)
+    def __init__(self, manager: Manager, drawn: Drawn, traces: Traces, trainer: Any, logs: PartLogs) -> None:
+        super().__init__(manager, drawn, traces)
         self._trainer = trainer
         self._logs = logs
 
-    def _moved(self, part: PlannedPart, batch: Any) -> Any:
+    def _moved(self, part: LoadedPart, batch: Any) -> Any:
         with seeded(_transfer_key(part), global_generators(self._passes.planned.seed.gpus)):
             return inside.transfer(self._trainer, batch)
 
-    def run(self) -> Generator[tuple[PlannedPart, Any], None, None]:
+    def run(self) -> Generator[tuple[LoadedPart, Any], None, None]:
         with closing(super().run()) as running:
             for part, batch in running:
-                with self._logs.collecting(part, batch, is_own=part is self._draw.members[-1]):
+                with self._logs.collecting(part, batch, is_own=part is self._drawn.members[-1]):
                     yield part, batch
         self._logs.share()
 
@@ -62,19 +64,25 @@ class PartRunner:
         self._trainer = trainer
         self._planned = passes_of(manager).planned
         self.logs = PartLogs(manager, trainer)
-        self._draw: PlannedDraw | None = None
+        self._drawn: Drawn | None = None
         self._marks: Marks | None = None
         """The marks of the own batch after its transfer. They are None while that batch is on its way."""
 
-    def begin_transfer(self, draws: Sequence[PlannedDraw]) -> None:
+    @cached_property
+    def _traces(self) -> Traces:
+        """Undoes the parts. It is created after the model's wrapper, which undoes a failed step first."""
+        return Traces(self._manager)
+
+    def begin_transfer(self, draws: Sequence[Drawn]) -> None:
         """Take each loader's latest draw, and seed the hooks that Lightning calls next for the own batch."""
         members = [self._combined(parts) for parts in zip(*(draw.members for draw in draws), strict=True)]
-        self._draw = replace(draws[-1], members=members)
-        self._draw.traces.include([one for one in self._trainer.callbacks if not is_from_lightning(one)])
+        self._drawn = replace(draws[-1], members=members)
+        self._traces.note_draw()
+        self._traces.include([one for one in self._trainer.callbacks if not is_from_lightning(one)])
         self._marks = None
         seed(_transfer_key(members[-1]), global_generators(self._planned.seed.gpus))
 
-    def _combined(self, parts: Sequence[PlannedPart]) -> PlannedPart:
+    def _combined(self, parts: Sequence[LoadedPart]) -> LoadedPart:
         """Return the part that has one planned rank's batch from each loader, as Lightning arranges them."""
         if len(parts) > 1 and any(part.is_filler for part in parts):
             raise ConfigError(
@@ -87,22 +95,22 @@ class PartRunner:
 
     def end_transfer(self, batch: Any) -> None:
         """Record a batch that Lightning has moved to the device, if it is that own batch."""
-        if self._draw is not None and self._marks is None:
-            own = self._draw.members[-1]
+        if self._drawn is not None and self._marks is None:
+            own = self._drawn.members[-1]
             own.batch = batch
             own.is_moved = True
             self._marks = marks_of([*tensors_within(batch)])
-            seed(self._draw.key, global_generators(self._planned.seed.gpus))
+            seed(self._drawn.key, global_generators(self._planned.seed.gpus))
 
     def item(self) -> Parts:
         """Return the parts of the latest draw."""
-        assert self._draw is not None, "a batch was drawn"
+        assert self._drawn is not None, "a batch was drawn"
         assert self._marks is not None, "it was moved to the device"
-        now = marks_of([*tensors_within(self._draw.members[-1].batch)])
+        now = marks_of([*tensors_within(self._drawn.members[-1].batch)])
         if self._marks.versions and not self._marks.matches(now):
             raise ConfigError(_EDITED)
         self._marks = marks_of(())  # LBFGS calls the closure again, after `training_step` has had the batch.
-        return _ModuleParts(self._manager, self._draw, self._trainer, self.logs)
+        return _ModuleParts(self._manager, self._drawn, self._traces, self._trainer, self.logs)
 
     def make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return Lightning's closure for a batch, extended to all parts of the latest draw."""

@@ -26,7 +26,6 @@ from ftkit.algorithms.replica import Replica
 from ftkit.data.batches import Batches, real_loader
 from ftkit.data.counting import announce
 from ftkit.data.discovery.read_ahead import ReadAhead
-from ftkit.data.parts import Parts
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sources.sharding import unsharded
 from ftkit.data.stateful import redirect_state
@@ -35,6 +34,8 @@ from ftkit.loop.iterations import part_of
 from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.preparation.attributes import ModelAttributes
+from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.torch_inside import device_of
 from ftkit.preparation.unprepared import OptimizerCheck
 from ftkit.preparation.unread import UnreadLoaders
@@ -305,7 +306,9 @@ class _TrainingBatches:
         self._features = features
         self._loops = loops_of(prepared.manager)
         self._epoch = self._loops.script.epoch if self._loops.script.is_in_epoch else None
-        self._planned = passes_of(prepared.manager).planned
+        planned = passes_of(prepared.manager).planned
+        self._traces = Traces(prepared.manager) if planned.may_lack else None
+        """Undoes the extra parts. Without any, the script gets a batch, and need not call `ftkit.parts`."""
         self.move: Callable[..., Any] | None = None
         self._length: int | None = None
         self._measured_in = -1
@@ -329,14 +332,13 @@ class _TrainingBatches:
             self._batches.name_seeds(f"{self._epoch}/{self.name}")
         self._loops.epoch_loaders.attach(self._features)
         self._prepared.is_dealing = True
-        try:
-            found = [next(self._batches)]
-        except StopIteration:
+        if (drawn := self._batches.draw()) is None:
             return None
-        announce(self._batches.index)
-        if (parts := self._batches.parts) is None or not self._planned.may_lack:
-            return found
-        return [Parts(self._prepared.manager, parts, self.move)]
+        announce(drawn.draw.start.index)
+        if self._traces is None:
+            return [drawn.batch]
+        self._traces.note_draw()
+        return [Parts(self._prepared.manager, drawn, self._traces, self.move)]
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
         loops = self._loops
@@ -392,9 +394,9 @@ class PreparedLoader(LoaderProxy):
                 sets_epoch=lambda: not (self._is_plain and loops.script.is_in_epoch),
                 registers=not runtime.joined,
             )
+            self._source = _TrainingBatches(prepared, self._batches, name, features)
             prepared.manager.on_commit(self._note_commit)
             prepared.manager.on_abort(self._note_abort)
-        self._source = _TrainingBatches(prepared, self._batches, name, features)
         self._loader = real_loader(self._batches)
         redirect_state(loader, self._batches, runtime.in_state_callback)
         self._num_yielded = 0

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.accelerate.processes import Processes
 from ftkit.data.batches import Batches
+from ftkit.data.drawn import Drawn
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sources.sharding import sharder_of
 from ftkit.errors import ConfigError
@@ -83,8 +84,9 @@ class EpochLoader(LoaderProxy):
         ftkit counts the passes over the data itself, and gives that count to the sampler and the dataset.
         """
 
-    def _follow(self, remaining: int | None) -> None:
-        self._is_at_end = remaining == 0
+    def _follow(self, drawn: Drawn) -> None:
+        self._is_at_end = drawn.steps_left == 0
+        self.runner.add(drawn)
 
     def __len__(self) -> int:
         """Return the number of batches per epoch.
@@ -142,7 +144,5 @@ class EpochLoader(LoaderProxy):
             except StopIteration:
                 batch = next(iter(self.batches))
         self._num_drawn += 1
-        if self._manager.settings.planned_batch:
-            self.runner.add(self.batches.parts)
         accelerator = self._trainer.accelerator
         return send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)

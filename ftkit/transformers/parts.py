@@ -11,9 +11,11 @@ import torch
 
 from ftkit.accelerate.processes import Processes
 from ftkit.data.copying import copy_of
-from ftkit.data.parts import Parts, PlannedDraw, PlannedPart
+from ftkit.data.drawn import Drawn, LoadedPart
 from ftkit.data.proxy import patched
 from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.prepared import place_of
 from ftkit.transformers import trainer_inside as inside
 
@@ -25,7 +27,7 @@ _LABELS = ("labels", "shift_labels")
 class _Counted(Sequence[Any]):
     """The batches of some parts, which are loaded one at a time. A filler's labels do not count."""
 
-    def __init__(self, parts: Sequence[PlannedPart]) -> None:
+    def __init__(self, parts: Sequence[LoadedPart]) -> None:
         self._parts = parts
 
     def __len__(self) -> int:
@@ -47,7 +49,9 @@ class DrawnParts:
         self._trainer = trainer
         self._processes = processes
         self._passes = passes_of(manager)
-        self._drawn: deque[PlannedDraw] = deque()
+        self._traces = Traces(manager)
+        self._traces.include([trainer], constants=("train_dataset", "eval_dataset"))
+        self._drawn: deque[Drawn] = deque()
         self._loss: Any = 0.0
         self._num_tokens = 0
         """This rank's shares of the running step's loss, and of its input tokens."""
@@ -65,10 +69,11 @@ class DrawnParts:
         self._loss = 0.0
         self._num_tokens = 0
 
-    def add(self, draw: PlannedDraw) -> None:
-        """Keep a draw until `training_step` runs for it."""
-        draw.traces.include([self._trainer], constants=("train_dataset", "eval_dataset"))
-        self._drawn.append(draw)
+    def add(self, drawn: Drawn) -> None:
+        """Keep a draw until `training_step` runs for it, unless its one part needs no seed."""
+        if drawn.key:
+            self._traces.note_draw()
+            self._drawn.append(drawn)
 
     def count_items(
         self, method: Callable[..., Any], batch_samples: Sequence[Any], device: torch.device
@@ -86,8 +91,8 @@ class DrawnParts:
         """Call `training_step` for the parts of the next draw, and return the loss that the Trainer logs."""
         if not self._drawn:
             return method(model, inputs, *args, **kwargs)
-        draw = self._drawn.popleft()
-        draw.members[-1].batch = inputs
+        drawn = self._drawn.popleft()
+        drawn.members[-1].batch = inputs
         accelerator = self._trainer.accelerator
         present = place_of(self._manager)[1]
         # Another loss than TRL's may depend on what `gather` returns, so that call is refused.
@@ -99,8 +104,8 @@ class DrawnParts:
         self._gathered = []
         losses: list[Any] = []
         # The Trainer multiplies a loss per token by the number of processes.
-        with self._processes.counting(round(present / draw.share)):
-            for part, batch in Parts(self._manager, draw).run():
+        with self._processes.counting(round(present / drawn.draw.share)):
+            for part, batch in Parts(self._manager, drawn, self._traces).run():
                 if part.counts and self.shares_logs:
                     self._num_tokens += inside.count_tokens(self._trainer, batch)
                 calls: list[Any] = []
@@ -111,7 +116,7 @@ class DrawnParts:
                 losses.append(loss.clone() if part.counts else torch.zeros_like(loss))
                 if part.counts:
                     self._gathered.append(calls)
-        loss = sum(losses[1:], losses[0]) * draw.share
+        loss = sum(losses[1:], losses[0]) * drawn.draw.share
         return self._share(loss, present) if self.shares_logs else loss
 
     def _share(self, loss: torch.Tensor, present: int) -> torch.Tensor:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import torch
 
-from ftkit.data.stream import Stream
+from ftkit.data.samples.stream import Stream
 
 from .trainer import build, loss_of
 

@@ -13,7 +13,8 @@ from torch.utils.data import (
     IterableDataset,
 )
 
-from ftkit.data.stream import Stream, StreamPosition
+from ftkit.core.place import StreamPosition
+from ftkit.data.samples.stream import Stream
 from ftkit.errors import ConfigError, JobMismatch
 from tests.support.batches import CASES, DATA, LIGHTNING, SIZE, Job, Process, case, samples, under_ddp
 

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftkit.core.place import StreamPosition
 from ftkit.data.samples.cursor import Cursor
-from ftkit.data.stream import Part, Stream, StreamPosition
+from ftkit.data.samples.stream import Stream
 from ftkit.errors import ConfigError, JobMismatch
 from tests.algorithms.scripted import ScriptedManager, World
 
@@ -136,8 +137,8 @@ def test_a_rank_without_a_sample_gets_a_filler_of_zero_weight() -> None:
     world = World(3)
     cursors = [Cursor(m, Stream(2, shuffle=False, epochs=1), batch_size=2) for m in world.members]
     draws = [c.draw() for c in cursors]
-    assert [d.mine for d in draws if d] == [((0, 1),), ((1, 2),), ()]
-    assert [Part(d, 0).loaded for d in draws if d] == [((0, 1),), ((1, 2),), ((0, 1),)]
+    assert [d.mine for d in draws if d] == [[(0, 1)], [(1, 2)], []]
+    assert [d.parts[0].position for d in draws if d] == [((0, 1),), ((1, 2),), ((0, 1),)]
     assert [m.weight for m in world.members] == [1.0, 1.0, 0.0]
 
 
@@ -146,8 +147,8 @@ def test_two_samples_that_are_left_go_to_one_rank() -> None:
     world = World(3)
     cursors = [Cursor(m, Stream(2, shuffle=False, epochs=1), batch_size=4) for m in world.members]
     draws = [c.draw() for c in cursors]
-    assert [d.mine for d in draws if d] == [((0, 2),), (), ()]
-    assert [Part(d, 0).loaded for d in draws if d] == [((0, 2),)] * 3
+    assert [d.mine for d in draws if d] == [[(0, 2)], [], []]
+    assert [d.parts[0].position for d in draws if d] == [((0, 2),)] * 3
     assert [m.weight for m in world.members] == [2.0, 0.0, 0.0]
 
 
@@ -162,7 +163,7 @@ def test_a_last_batch_whose_only_owner_has_died_is_split_again() -> None:
     survivor.no_weight = True
     drawn = cursors[1].draw()
     assert drawn is not None
-    assert drawn.mine == ()
+    assert drawn.mine == []
     assert len(survivor.errors) == 1
     survivor.abort()
     survivor.no_weight = False

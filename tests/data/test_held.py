@@ -9,9 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftkit.core.place import StreamPosition, num_positions, slice_spans
 from ftkit.data.samples.allocator import Allocated, SampleAllocator
 from ftkit.data.samples.held import Allocation, HeldProgress
-from ftkit.data.stream import Stream, StreamPosition, num_positions, slice_spans
+from ftkit.data.samples.stream import Stream
 from ftkit.errors import ConfigError, JobMismatch
 
 events = st.lists(
@@ -73,7 +74,7 @@ def test_the_last_batch_of_a_member_has_more_than_one_sample() -> None:
     )
     allocator.adopt(Allocated(Allocation().next({"a": HeldProgress(0, 33, batch=8)}, 33), (34, 1)))
     draws = [allocator.draw() for _ in range(5)]
-    assert [draw.num_mine for draw in draws if draw] == [8, 8, 8, 7, 2]
+    assert [draw.weight for draw in draws if draw] == [8, 8, 8, 7, 2]
 
 
 def test_an_endless_stream_assigns_as_many_samples_as_requested() -> None:

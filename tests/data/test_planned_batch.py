@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import ftkit
 from ftkit.config import Settings
-from ftkit.data.planner import taker_of
+from ftkit.core.draw import BatchRule
 from ftkit.errors import ConfigError, StepFailed
 from tests.algorithms.conftest import replicas
 from tests.support.planned import (
@@ -38,7 +38,10 @@ __all__ = ["replicas"]
     ("planned", "present", "size"), [(3, 1, 1), (3, 2, 1), (5, 3, 1), (8, 6, 2), (6, 6, 2)]
 )
 def test_each_rank_has_its_own_batch_and_the_extra_ones_go_round(planned, present, size):
-    draws = [[taker_of(draw, slot, planned, present) for slot in range(planned)] for draw in range(present)]
+    draws = [
+        [BatchRule(planned).taker_of(draw, slot, present) for slot in range(planned)]
+        for draw in range(present)
+    ]
     assert all(takers[:present] == [*range(present)] for takers in draws)
     assert {sum(takers.count(rank) for takers in draws) for rank in range(present)} == {planned}
     # FSDP2's ranks must make equally many passes.

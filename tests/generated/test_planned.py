@@ -13,7 +13,7 @@ from tests.simulation.seeds import commit
 KILLED = Spec(planned_batch=True, epochs=2, samples=96, faults=(Fault("kill", 3, absence=4),))
 PLANTED = {
     "an unseeded part": "edit(parts.Parts, '_enter', 'part.key, generators', 'part.key, {}')",
-    "a mean over the present ranks": "edit(parts.Parts, '_run_watched', 'parameters, draw.share', '[], 1')",
+    "a mean over the present ranks": "edit(parts.Parts, 'run', 'self._drawn.draw.share', '1')",
 }
 """These bugs leave an undisturbed run consistent in itself, so only the comparison of two runs finds them."""
 pytestmark = pytest.mark.timeout(400)
@@ -47,7 +47,8 @@ def test_a_row_for_this_commit_equals_its_undisturbed_run(number, etcd_url, tmp_
 @pytest.mark.extended
 @pytest.mark.parametrize("bug", [*PLANTED, None])
 def test_the_search_fails_only_with_a_planted_bug(bug, etcd_url, tmp_path):
-    prologue = "from ftkit.data import parts\nfrom tests.generated.points.planted import edit\n"
+    prologue = "from ftkit.preparation.parts import running as parts\n"
+    prologue += "from tests.generated.points.planted import edit\n"
     verdict = judge(KILLED, tmp_path, etcd_url, f"{prologue}{PLANTED.get(bug, '')}\n{render.port(KILLED)}")
     assert (verdict.outcome, verdict.kind) == (("failed", "net") if bug else ("equal", "")), verdict
     assert len(verdict.struck) == 1

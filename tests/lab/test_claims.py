@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from ftkit.data.stream import Stream
+from ftkit.data.samples.stream import Stream
 from ftkit.lab.demo.recovery import Incident, measure
 from ftkit.lab.demo.report import DemoClaim, proven, recovered
 from ftkit.lab.history import History

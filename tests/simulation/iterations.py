@@ -14,10 +14,11 @@ import math
 import random
 from collections import Counter
 
+from ftkit.core.draw import BatchRule, make_draw
 from ftkit.core.iteration import Iteration
+from ftkit.core.ledger import Deal, Ledger
 from ftkit.core.script import Script, Stage
 from ftkit.core.triage import Action, Data, Measurement, Triage
-from ftkit.data.ledger import Deal, Ledger
 from ftkit.loop.pace import Batch, Pace
 from tests.simulation.world import Violation
 
@@ -129,13 +130,12 @@ class Member:
     def draw(self) -> dict[str, tuple[int, int]]:
         """Deal the next batches, and return the epoch and the position of each taker's."""
         start, takers = self.ledger.head, self.triage.takers(self.members)
-        spans, within = start.within.take(len(takers), self.length)
-        positions = [at for span in spans for at in range(*span)]
-        batches = {taker: (start.epoch, at) for taker, at in zip(takers, positions, strict=False)}
+        draw = make_draw(start, [(taker, 0) for taker in takers], self.length, BatchRule())
+        batches = {part.taker[0]: (start.epoch, part.first) for part in draw.held_by(takers)}
         if self.skipped & set(batches.values()):
             raise Violation("skip", f"one of {batches} was skipped")
-        after = start.drawn(within).wrapped(self.length)
-        self.ledger.draw(after, Deal(start.epoch, [*batches], lambda i: [(positions[i], positions[i] + 1)]))
+        after = start.drawn(draw.after).wrapped(self.length)
+        self.ledger.draw(after, Deal(draw))
         self.is_last = after.epoch > start.epoch
         self.pace.draw(Batch(start.index + 1, self.length // 2, self.is_last, self.script.later_epochs))
         return batches

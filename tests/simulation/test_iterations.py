@@ -6,10 +6,10 @@ from collections import Counter
 import pytest
 
 from ftkit.core.iteration import Iteration, IterationProgress
+from ftkit.core.ledger import Ledger
 from ftkit.core.script import Script
 from ftkit.core.triage import Action, Data, Measurement, Triage
 from ftkit.core.turns import Turns
-from ftkit.data.ledger import Ledger
 from tests.simulation.iterations import BOTH, Member, simulate
 from tests.simulation.seeds import commit
 from tests.simulation.world import Violation

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from ftkit.core.place import Place
 from ftkit.data.lanes.source import LanedSource
-from ftkit.data.ledger import Place
 
 ME = ("a", 0)
 
@@ -24,8 +24,9 @@ class Rank:
     def train(self, steps=10**6, epoch=0):
         try:
             for _ in range(steps):
-                _, owners, is_last, batch, *_ = self.source.deal(Place(epoch), [ME], ME)
-                assert owners == [ME]
+                _, served, is_last, batches, *_ = self.source.deal(Place(epoch), [ME], ME)
+                assert served == [0]
+                batch = batches[0]
                 self.source.settle(Place(epoch, index=1), {"a"})
                 self.trained += (batch["cls"] if isinstance(batch, dict) else batch).tolist()
                 if is_last:

@@ -13,16 +13,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ftkit.core.place import Place
 from ftkit.data.lanes.source import LaneDraw, LanedSource
 from ftkit.data.lanes.table import LaneOffer, LaneReport, LaneTable, Owner
-from ftkit.data.ledger import Place
 
 _PLANNED = ""
 """The replica's id in the table's owners. Their ranks are the slots of a draw."""
 
 
 class PlannedLanes(LanedSource):
-    """A stream in lanes under the setting `planned_batch`. A draw's `batch` maps slots to batches."""
+    """A stream in lanes under the setting `planned_batch`."""
 
     def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> LaneDraw:
         """Make a draw in which `takers` stand in for the planned ranks."""
@@ -31,7 +31,7 @@ class PlannedLanes(LanedSource):
         offers, batches = self._agree_for(table, slots, len(takers), skips)
         if offers is None:  # The step is lost, and the script needs some batch to get to its vote.
             fillers = {slot: copy.deepcopy(self._pool.filler(me)) for slot in slots}
-            return LaneDraw(table, list(takers), self._has_lost_many, fillers | batches, None, [], 0)
+            return LaneDraw(table, [*range(len(takers))], self._has_lost_many, fillers | batches, None, [], 0)
         cursors = self._note_spots(start, table, offers)
         skipped = [table.skipped_before(one) for one in cursors.values() if one.owner[1] in slots]
         served = [table.take(offer)[1] for offer in offers]
@@ -39,11 +39,7 @@ class PlannedLanes(LanedSource):
             self._agree_for(table, slots, len(takers), ())
         batches |= {at: copy.deepcopy(self._pool.filler(me)) for at in slots if offers and at not in served}
         spots = [cursor.spot for cursor in cursors.values()]
-        idle = [slot for slot in range(len(takers)) if slot not in served]
-        served_by = [takers[slot] for slot in served]
-        return LaneDraw(
-            table, served_by, table.has_ended, batches, None, spots, max(skipped, default=0), idle
-        )
+        return LaneDraw(table, served, table.has_ended, batches, None, spots, max(skipped, default=0))
 
     def _agree_for(
         self, table: LaneTable, slots: list[int], num_slots: int, skips: Any

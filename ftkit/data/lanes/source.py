@@ -17,11 +17,11 @@ import msgspec
 from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
+from ftkit.core.place import Place
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import WAY_ON, warn_once
 from ftkit.data.lanes.table import LaneCursor, LaneOffer, LaneReport, LaneTable, Owner, Spot
 from ftkit.data.lanes.workers import Pool
-from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
@@ -83,18 +83,17 @@ class LaneDraw(NamedTuple):
     """The result of drawing one batch for each rank that has one."""
 
     table: LaneTable
-    served: list[Owner]
-    """The ranks with a batch. One that has died in this step is included, so the others need no weights."""
+    served: list[int]
+    """The slots with a batch. One whose rank has just died is included, so the others need no weights."""
     is_last: bool
-    batch: Any
+    batches: dict[int, Any]
+    """The batches and the fillers of this rank's slots."""
     place: object
     """Identifies this rank's batch. It is None for a filler."""
     spots: list[Spot]
     """The batches of `served`, except those of the ranks that have died."""
     num_skipped: int
     """How many batches were skipped directly before this rank's, in the same lane."""
-    idle: Sequence[int] = ()
-    """With `planned_batch`, the planned ranks that have run out of lanes."""
 
 
 class LanedSource:
@@ -210,23 +209,24 @@ class LanedSource:
         )
         cursors = self._note_spots(start, table, offers)
         num_skipped = max([table.skipped_before(one) for one in cursors.values() if one.owner == me] or [0])
-        served = [table.take(offer) for offer in offers] + silent
+        slots = {owner: slot for slot, owner in enumerate(owners)}
+        served = [slots[owner] for owner in (*map(table.take, offers), *silent)]
+        own = takers.index(me)
         is_filler = place is None
         if takers != owners:
             taker_of = dict(zip(owners, takers, strict=True))
-            served = [taker_of[owner] for owner in served]
             lent = {
                 key: cursor for key, cursor in cursors.items() if taker_of[cursor.owner] == me != cursor.owner
             }
             batch = self._borrow(lent, batch)
-            is_filler = batch is None or me not in served
+            is_filler = batch is None or own not in served
         if offers and all(offer.is_last for offer in offers):  # The remaining lanes may be empty.
             self._agree(table, owners, me, (), abstains=False)
         if served and is_filler:
             batch = copy.deepcopy(self._pool.filler(me))
         is_last = table.has_ended or (not offers and self._has_lost_many)
         spots = [cursor.spot for cursor in cursors.values()]
-        return LaneDraw(table, served, is_last, batch, place, spots, num_skipped)
+        return LaneDraw(table, served, is_last, {own: batch}, place, spots, num_skipped)
 
     def _borrow(self, lent: dict[int, LaneCursor], own: Any) -> Any:
         """Return the batch at another rank's cursor, or `own` without one. All ranks wait for the replays."""
@@ -292,7 +292,7 @@ class LanedSource:
             draw.table.settle(voters)
             self._committed = {place.epoch: draw.table}
             if draw.place:
-                self._pool.keep(draw.batch)
+                self._pool.keep(*draw.batches.values())
             self._pool.release(draw.table.cursors)
         self._draws = {}
 

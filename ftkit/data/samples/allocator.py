@@ -12,17 +12,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ftkit.core.draw import SampleRule
+from ftkit.core.place import Place, Span, StreamPosition, num_positions, slice_spans
 from ftkit.data.samples.held import Allocation, HeldProgress
-from ftkit.data.stream import (
-    Draw,
-    Span,
-    Stream,
-    StreamPosition,
-    check_group_rank,
-    mixed,
-    num_positions,
-    slice_spans,
-)
+from ftkit.data.samples.stream import Stream, mixed
+from ftkit.data.samples.taken import Taken, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
@@ -89,7 +83,7 @@ class SampleAllocator:
         self._slot = 0
         self._ranks = 1
         self.num_drawn = 0
-        self.draws: list[Draw] = []
+        self.draws: list[Taken] = []
         """The batches that were drawn in the current inner step.
 
         The list is kept after the step ends, until the next call of `draw`.
@@ -170,7 +164,7 @@ class SampleAllocator:
     @property
     def _num_in_step(self) -> int:
         """How many samples the script has drawn for an inner step that it has yet to make."""
-        return 0 if self._step_is_over else sum(num_positions(one.batch) for one in self.draws)
+        return 0 if self._step_is_over else sum(one.weight for one in self.draws)
 
     @property
     def num_applied(self) -> int:
@@ -193,7 +187,7 @@ class SampleAllocator:
         """
         return self._known.finished and self.fingerprint()[0] <= self._known.fingerprint[0]
 
-    def draw(self) -> Draw | None:
+    def draw(self) -> Taken | None:
         """Return this replica's next batch, or None when the whole job has finished.
 
         If the replica has no samples left, this method waits for a synchronization round to assign more.
@@ -206,16 +200,12 @@ class SampleAllocator:
             if num_positions(self._mine.holes) >= self.takes:
                 break
             self._wait()
-        drawn = Draw.at(
-            self._mine,
-            batch_size=self.batch_size,
-            num_slots=self._ranks,
-            slot=self._slot,
-            ranks=self._ranks,
-            total=self._mine.position if ended else None,
-        )
-        self._mine = drawn.after
-        self.num_drawn += num_positions(drawn.batch)
+        ranks = [(self._replica_id, rank) for rank in range(self._ranks)]
+        rule = SampleRule(self.takes, self.batch_size, least_of(self.batch_size), self._ranks)
+        total = self._mine.position if ended else None
+        drawn = Taken(Place(0, self._mine), ranks, total, rule, ranks[self._slot])
+        self._mine = drawn.draw.after
+        self.num_drawn += drawn.weight
         if self._step_is_over:
             self.draws = []
             self._step_is_over = False

@@ -1,7 +1,6 @@
 """Draw the samples of `ftkit.DataLoader`, and notice when the script leaves out a batch.
 
-This module does not depend on datasets, workers or tensors. `ftkit.data.ledger` holds the position, and the
-arithmetic is in `ftkit.data.stream`.
+This module does not depend on datasets, workers or tensors. `core/draw.py` decides who takes which sample.
 
 On one replica, a script may fetch a batch and not train on it. The other replicas would then wait for that
 replica's gradient, so the step is aborted and all replicas repeat it.
@@ -12,10 +11,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from ftkit.core.draw import Part, SampleRule
+from ftkit.core.ledger import TRIES, Deal
+from ftkit.core.place import Place, StreamPosition
 from ftkit.data.discovery.read_ahead import ReadAhead
 from ftkit.data.feed import Feed
-from ftkit.data.ledger import TRIES, Deal, Place
-from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
+from ftkit.data.samples.stream import Stream
+from ftkit.data.samples.taken import Taken, check_group_rank, least_of, spans_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, loops_of, state_of
@@ -103,12 +105,12 @@ class Cursor(Feed):
         self.batch_size = batch_size
         self._loop: int | None = None
         """The epoch of `manager.epochs` in which the latest draw was made, if any."""
-        self.draws: list[Draw] = []
+        self.draws: list[Taken] = []
         """The batches that this rank drew in the current step.
 
         The list is kept after the step ends, until the next call of `draw`.
         """
-        self._handed: list[tuple[Part, int]] = []
+        self._handed: list[tuple[Taken, Part, int]] = []
         """The micro-batches that the script has received in this step, each with a counter.
 
         The counter is the number of backward passes that had finished at that time. If two entries in a row
@@ -230,11 +232,12 @@ class Cursor(Feed):
         is_due = is_planned and self.ledger.place.index * self._planned_size >= (total or 0)
         return (is_due or self.place.ended(total)) and self._runtime.counts
 
-    def example(self) -> Draw:
+    def example(self) -> Taken:
         """Return the first batch of the data, without moving the job's position."""
-        return Draw.at(StreamPosition(), batch_size=self.batch_size, num_slots=1, slot=0)
+        me = self._manager.replica_id, 0
+        return Taken(Place(), [me], None, SampleRule(self.batch_size, self.batch_size, 1), me)
 
-    def draw(self, loop: int | None = None) -> Draw | None:
+    def draw(self, loop: int | None = None) -> Taken | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
 
         Several calls in one step (gradient accumulation) return consecutive batches. If a step is not
@@ -268,59 +271,30 @@ class Cursor(Feed):
                 self._manager.finish_step()
         return None
 
-    def _draw_at(self, start: Place) -> Draw:
+    def _draw_at(self, start: Place) -> Taken:
         if self._voted:
             self._forget_draws()
         per_group = self.takers_per_group
-        takers = [member for member in self._runtime.takers() for _ in range(per_group)]
-        taker = takers.index(self._manager.replica_id) + self._manager.settings.group_rank % per_group
-        drawn = Draw.at(
-            start.within,
-            batch_size=self._at_once,
-            least=self._least,
-            size=self._global_batch_size or self.takes * len(takers),
-            num_slots=len(takers) * self._ranks,
-            slot=taker * self._ranks + self._group_rank,
-            ranks=self._ranks,
-            total=self.stream.total,
-        )
-        self.draws.append(drawn)
+        size = per_group * self._ranks
+        ranks = [(member, rank) for member in self._runtime.takers() for rank in range(size)]
+        me = self._manager.replica_id, self._manager.settings.group_rank % per_group + self._group_rank
+        count = self._global_batch_size or self.takes * len(ranks) // self._ranks
+        rule = SampleRule(count, self._at_once, self._least or least_of(self._at_once), self._ranks)
+        taken = Taken(start, ranks, self.stream.total, rule, me)
+        self.draws.append(taken)
         self._read_ahead.note_draw(self.name, ends=self._loop is not None or self.stream.total is not None)
+        self.ledger.draw(start.drawn(taken.draw.after), Deal(taken.draw, self._label))
         key = self._passes.step, len(self.draws)
-        share = drawn.of_replica
-        indices = self.stream.indices
-        deal = Deal(0, takers, share, label=lambda i: f"dataset indices {indices(share(i))}")
-        self.ledger.draw(start.drawn(drawn.after), deal)
-        if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
+        is_fixed = self._global_batch_size is not None
+        if (taken.draw.is_weighted or is_fixed) and key != self._weighed:
             self._weighed = key
-            # All replicas see the same batch, so all of them set a weight in this step.
-            self._weigh(float(sum(d.weight for d in self.draws)))
-        return drawn
+            if self.lost:  # This replica sends no weight, but its peers wait for one before any gradient.
+                self._runtime.break_off_backward()
+            self.bind(float(sum(one.weight for one in self.draws)), needs_all=is_fixed)
+        return taken
 
-    def _weigh(self, weight: float) -> None:
-        """Set how much this replica counts when the gradients are averaged.
-
-        This matters when replicas have different numbers of samples. If a replica dies after this call, the
-        other replicas repeat the step.
-        """
-        if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
-            self._runtime.break_off_backward()
-        try:
-            self._manager.set_weight(weight)
-        except FtkitError as error:
-            # The only member with samples has died, so the step is repeated with a new split.
-            self._repeat(error)
-        if self._global_batch_size is not None and self._manager.members() != self._runtime.step_members():
-            self._repeat(
-                FtkitError("a replica that held samples of this step has died, so the step is repeated")
-            )
-
-    def _repeat(self, error: Exception) -> None:
-        """Report `error` to the manager, so that the current step is not committed.
-
-        All replicas then run the step again.
-        """
-        self._manager.report_error(error, at_once=False)
+    def _label(self, part: Part) -> str:
+        return f"dataset indices {self.stream.indices(part.position)}"
 
     def rewind(self) -> None:
         """Put back the batches of the unfinished step, so that the next `draw` returns the same samples.
@@ -344,41 +318,40 @@ class Cursor(Feed):
 
     # -- left-out batches ------------------------------------------------------------------------------
 
-    def hand_out(self, part: Part) -> None:
+    def hand_out(self, taken: Taken, part: Part, *, is_last: bool) -> None:
         """Record that the script is about to receive the micro-batch `part`.
 
         The cursor later uses this record to find batches that had no backward pass.
         """
-        self._handed.append((part, self._passes.num_ended))
+        self._handed.append((taken, part, self._passes.num_ended))
         self._num_forwards = self._passes.num_forwards
-        self._passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
+        self._passes.begin_batch(is_last=is_last, stands_in=not part.weight)
 
     def skip(self) -> None:
         """Skip the last batch permanently, so that no replica trains on it."""
         if not self._voted and self.draws:
-            self._skip([part for part, _ in self._handed[-1:]])
+            self._skip([(taken, part) for taken, part, _ in self._handed[-1:]])
 
-    def _skip(self, parts: list[Part]) -> None:
-        """Mark samples as never to be trained on, and make all replicas repeat the step without them.
+    def _skip(self, handed: list[tuple[Taken, Part]]) -> None:
+        """Mark some micro-batches as never to be trained on, and make all replicas repeat the step.
 
-        `parts` are the micro-batches to skip. If the replica has several ranks, it skips all of its samples
-        in the global batches that contain these micro-batches. If `parts` is empty, the replica's last batch
-        is skipped.
+        A replica with several ranks skips all of its samples in their draws. Without any micro-batch, it
+        skips those of its last draw.
         """
-        if parts and self._ranks == 1:
-            spans = [span for part in parts for span in part.mine]
-        else:  # the other ranks of the group have parts of their own
-            draws = {part.draw: None for part in parts} or self.draws[-1:]
-            spans = [span for draw in draws for span in draw.of_replica(draw.slot // draw.ranks)]
+        if handed and self._ranks == 1:
+            spans = spans_of([part for _, part in handed])
+        else:
+            draws = {taken: None for taken, _ in handed} or self.draws[-1:]
+            spans = spans_of([part for taken in draws for part in taken.of_group])
         self.ledger.propose((0, span) for span in spans)
         text = f"the script has skipped dataset indices {self.stream.indices(spans)} of {self.name!r}"
         self._runtime.log_event("skipped", text)
         self._lose("this replica has skipped a batch")
 
-    def _without_pass(self) -> list[Part]:
+    def _without_pass(self) -> list[tuple[Taken, Part]]:
         """Return the micro-batches of this step that were not directly followed by a backward pass."""
-        ended = [number for _, number in self._handed] + [self._passes.num_ended]
-        return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
+        ended = [one[2] for one in self._handed] + [self._passes.num_ended]
+        return [one[:2] for one, now in zip(self._handed, ended[1:], strict=True) if now == one[2]]
 
     def _lacks_gradients(self) -> bool:
         """Return True if the script appears to have dropped a batch of this step.
@@ -388,7 +361,7 @@ class Cursor(Feed):
         """
         if not self._gives_up or self._passes.num_forwards == self._passes.num_ended == 0:
             return False
-        drawn = self.draws[-1].num_parts if self.whole else len(self.draws)
+        drawn = len(self.draws[-1].parts) if self.whole else len(self.draws)
         return len(self._handed) < drawn or self._num_together() > self._together
 
     def _num_together(self) -> int:
@@ -405,7 +378,7 @@ class Cursor(Feed):
 
     def _lose(self, why: str) -> None:
         self.lost = True
-        self._repeat(FtkitError(f"{why}, so all replicas repeat the step"))
+        self._manager.report_error(FtkitError(f"{why}, so all replicas repeat the step"), at_once=False)
 
     def _is_left_out(self) -> bool:
         """Return True if the script seems to have dropped its last batch.

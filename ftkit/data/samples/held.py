@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ftkit.data.stream import Span, StreamPosition, num_positions, slice_spans
+from ftkit.core.place import Span, StreamPosition, num_positions, slice_spans
 
 
 class HeldProgress(NamedTuple):

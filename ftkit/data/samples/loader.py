@@ -2,7 +2,7 @@
 
 The samples of all epochs form one sequence, the stream. All replicas share one position in it, and that
 position advances only when a step is committed (see `cursor.py`). A step that was not committed gets the same
-samples again, split among the current replicas. `ftkit.data.stream` computes the split, and
+samples again, split among the current replicas. `ftkit.core.draw` computes the split, and
 `ftkit.data.sources.prefetch` loads batches in advance.
 """
 
@@ -19,12 +19,14 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
+from ftkit.core.draw import Part
 from ftkit.data.counting import announce
 from ftkit.data.discovery.division_policy import refuse_shares, tell
 from ftkit.data.samples.allocator import SampleAllocator
 from ftkit.data.samples.cursor import Cursor
+from ftkit.data.samples.stream import Stream, mixed
+from ftkit.data.samples.taken import Taken
 from ftkit.data.sources.prefetch import MapDataset, Plan, Prefetcher
-from ftkit.data.stream import Draw, Part, Stream, mixed
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.telemetry.audible import AboutResult
@@ -80,16 +82,12 @@ def _check_torch_options(owner: str, options: dict[str, object]) -> None:
             raise ConfigError(f"ftkit.{owner} does not support {name}={value!r:.60}: {reason}")
 
 
-def _plan(stream: Stream, part: Part | None) -> Plan:
-    """Yield `part`, and the micro-batches that follow it if all steps commit with the same replicas."""
-    while part is not None:
-        spans = part.loaded
-        yield spans, stream.indices(spans)
-        part = part.following()
+def _plan(stream: Stream, taken: Taken, number: int) -> Plan:
+    return ((part.position, stream.indices(part.position)) for part in taken.parts_from(number))
 
 
 def _worker_seeds(stream: Stream, part: Part) -> torch.Tensor:
-    return torch.Generator().manual_seed(mixed(stream.seed, part.loaded[0][0], part.draw.slot)).get_state()
+    return torch.Generator().manual_seed(mixed(stream.seed, *part.seed[1:])).get_state()
 
 
 def _compare_replicas(manager: Manager, cursor: Cursor, loader: Any, has_declared_ranks: bool) -> None:
@@ -104,26 +102,26 @@ class MicroBatches:
     last batch, so the script does not need `no_sync()`.
     """
 
-    def __init__(self, draw: Draw, load: Callable[[Part], Any], is_lost: Callable[[], bool]) -> None:
+    def __init__(self, count: int, load: Callable[[int], Any], is_lost: Callable[[], bool]) -> None:
         """Wrap the samples of one step.
 
-        `load` loads one batch. `is_lost` returns True if the step must be repeated, and the remaining batches
-        are then not loaded.
+        `load` loads the batch with a number. `is_lost` returns True if the step must be repeated, and the
+        remaining batches are then not loaded.
         """
-        self._parts = draw.parts()
+        self._count = count
         self._load = load
         self._is_lost = is_lost
 
     def __len__(self) -> int:
         """Return the number of batches, which is the same on all replicas."""
-        return len(self._parts)
+        return self._count
 
     def __iter__(self) -> Iterator[Any]:
         """Load the batches in order."""
-        for part in self._parts:
+        for number in range(self._count):
             if self._is_lost():
                 return
-            yield self._load(part)
+            yield self._load(number)
 
 
 class DataLoader:
@@ -262,8 +260,7 @@ class DataLoader:
             group_world_size = mesh.size()
         self._manager = manager
         self._runtime = loader_interface(manager)
-        self._part: Part | None = None
-        """The micro-batch that the script received last."""
+        self._loss_scale = 1.0
         self._may_be_endless = epochs is ...
         self._stream = Stream(
             len(dataset), shuffle=shuffle, seed=seed, epochs=None if epochs is ... else epochs
@@ -369,8 +366,8 @@ class DataLoader:
                 raise ConfigError(_SIZED_EARLY)
             announce(self.index or 0)
             if cursor.whole:
-                return MicroBatches(draw, self._load, lambda: cursor.lost)
-        return self._load(Part(draw, 0))
+                return MicroBatches(len(draw.parts), partial(self._load, draw), lambda: cursor.lost)
+        return self._load(draw, 0)
 
     def _begin(self) -> None:
         """Check that the group's ranks have common data, and say how it is divided."""
@@ -382,14 +379,14 @@ class DataLoader:
             self._refuse_shares(in_group=True)
         tell(manager, f"ftkit divides {self._label} among {manager.planned_replicas() * ranks} rank(s)")
 
-    def _load(self, part: Part) -> Any:
-        self._part = part
+    def _load(self, taken: Taken, number: int) -> Any:
+        part = taken.parts[number]
+        self._loss_scale = taken.loss_scale(part)
         if isinstance(self._cursor, Cursor):
-            self._cursor.hand_out(part)
+            self._cursor.hand_out(taken, part, is_last=number == len(taken.parts) - 1)
+        plan = partial(_plan, self._stream, taken, number)
         try:
-            return self._prefetcher.get(
-                part.loaded, partial(_plan, self._stream, part), partial(_worker_seeds, self._stream, part)
-            )
+            return self._prefetcher.get(part.position, plan, partial(_worker_seeds, self._stream, part))
         except Exception:
             self.skip()  # the batch would fail again on any replica
             raise
@@ -489,9 +486,7 @@ class DataLoader:
         With one batch per step, the factor is 1.0. The exception is the last batch of the data, which the
         ranks of a group may split unevenly.
         """
-        if self._part is not None:
-            return self._part.loss_scale
-        return self._cursor.draws[-1].loss_scale if self._cursor.draws else 1.0
+        return self._loss_scale
 
     def state_dict(self) -> dict[str, object]:
         """Return the job's position in the data, for a checkpoint."""

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ftkit.core.place import StreamPosition
 from ftkit.data.discovery.columns import samples_at
 from ftkit.data.discovery.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.proxy import inner_loader, length_of
@@ -26,11 +27,11 @@ from ftkit.data.randomness import (
     encode,
     fill_seeds,
 )
+from ftkit.data.samples.stream import Stream
 from ftkit.data.sources import ranks, resizing, sharding
 from ftkit.data.sources.order import CHUNK, BatchOrder, LazyOrder, limit_of
 from ftkit.data.sources.prefetch import Plan, Prefetcher
 from ftkit.data.sources.replay import Replay
-from ftkit.data.stream import Stream, StreamPosition
 from ftkit.runtime.state.seeds import SeedingIndices
 
 _USUAL_BATCH_SIZE = 32

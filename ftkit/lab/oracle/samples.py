@@ -136,7 +136,7 @@ def _trained_on(place: DataPlace) -> list[int]:
     as not trained on yet (`place.holes`).
     """
     # This imports torch, so it is deferred until there is something to compare.
-    from ftkit.data.stream import Stream
+    from ftkit.data.samples.stream import Stream
 
     ends = [0, *(at for hole in place.holes for at in hole), place.position]
     spans = zip(ends[::2], ends[1::2], strict=True)

@@ -84,7 +84,7 @@ class WrapperInterface(StepInterface):
         restore: Callable[[], None] | None,
         last: bool,
         *,
-        divided_by: int = 1,
+        divided_by: float = 1,
         codec: Codec | None = None,
         parts: Mapping[torch.Tensor, torch.Tensor] | None = None,
     ) -> Collective:

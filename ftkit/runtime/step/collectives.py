@@ -83,7 +83,7 @@ class Collective:
     """
     last: bool = False
     """Whether this is the last bucket of its backward pass."""
-    divided_by: int = 1
+    divided_by: float = 1
     """The number by which the caller has already divided the tensor. Averaging takes it into account.
 
     The number is reset to 1 after `restore`, which writes undivided gradients.

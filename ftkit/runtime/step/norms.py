@@ -12,7 +12,7 @@ import torch
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.state.torch_inside import norms
 
-_Passes = list[list[tuple[float | HostCopy, int]]]
+_Passes = list[list[tuple[float | HostCopy, float]]]
 """For each backward pass of a step, the norms of its pieces, each with the number that has divided it."""
 
 _SLICE = 1 << 20
@@ -61,7 +61,7 @@ class Norms:
         """
         self._passes: _Passes = [[]]
 
-    def add(self, gradients: torch.Tensor, *, divided_by: int = 1, last: bool = True) -> None:
+    def add(self, gradients: torch.Tensor, *, divided_by: float = 1, last: bool = True) -> None:
         """Measure a tensor before its all-reduce starts. `last` ends the pass.
 
         On a GPU, the result reaches the host ahead of that all-reduce, for which the step waits anyway.

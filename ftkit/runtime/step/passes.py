@@ -6,14 +6,16 @@ only if its backward pass has completed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager
 from typing import Protocol
 
 import torch
 
+from ftkit.core.draw import Draw
 from ftkit.core.turns import Turns
 from ftkit.runtime.activity.timer import StepTimer
+from ftkit.runtime.step.divisor import Divisor
 from ftkit.runtime.step.norms import Norms
 from ftkit.runtime.step.planned import PlannedBatch
 from ftkit.runtime.step.updates import Updates
@@ -120,6 +122,7 @@ class Passes:
         self.num_allreduces = 0
         """The number of the script's all-reduces in all steps."""
         self.norms = Norms()
+        self.divisor = Divisor()
         self.turns = turns or Turns()
         self.updates = Updates(self)
         self.has_lanes = False
@@ -309,8 +312,9 @@ class Passes:
         finally:
             self.planned.in_part = self.planned.in_trial = self.more_follow = self.is_muted = False
 
-    def note_parts(self, takers: Sequence[Hashable], own: int) -> None:
-        """Record the rank that takes each part of a draw, and how many of the parts this rank runs."""
+    def note_parts(self, draw: Draw, own: int) -> None:
+        """Record a draw, and how many of its parts this rank runs."""
+        takers = [part.taker for part in draw.parts]
         self.planned.fraction = own / len(takers)
         self.planned.loads.add(takers, own)
 

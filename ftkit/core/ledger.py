@@ -1,109 +1,37 @@
 """Record which positions of the data are drawn, committed, lost or skipped.
 
-A position stands for a sample in `ftkit.DataLoader`, and for a batch in all other loaders. Each replica has
-its own `Ledger`, and all of them reach the same place, because they see the same draws and votes. This module
-is pure: it has no manager, I/O or clock.
-
-A *draw* takes the next positions, and its *deal* divides them among the replicas. The positions of a replica
-that has not voted become *holes*, which the next draw takes first. Committed draws are *pending* until their
-iteration ends, because that iteration may be undone.
+Each replica has its own `Ledger`, and all of them reach the same place, because they see the same draws and
+votes. Committed draws are *pending* until their iteration ends, because that iteration may be undone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
+from ftkit.core.draw import Draw, Part
+from ftkit.core.place import Entry, Place, Span
 from ftkit.core.triage import Data
-from ftkit.data.stream import Span, StreamPosition
 
 TRIES = 3
 """How many times in a row a script may leave out a batch on only some replicas. The batch is then skipped."""
 
-Entry = tuple[int, Span]
-"""An epoch, and a range of its positions."""
-
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """How far the job has got in its data, and in the script's loop over that data."""
-
-    epoch: int = 0
-    """The pass over the data. It stays 0 if the positions of all passes form one sequence."""
-    within: StreamPosition = StreamPosition()  # noqa: RUF009  # it is frozen
-    lag: int = 0
-    """By how much the number of the script's loop exceeds `epoch`; see the setting `planned_epochs`."""
-    index: int = 0
-    """How many draws the loop has made."""
-    skipped_before: int = 0
-    """How many positions of earlier epochs were skipped."""
-
-    @property
-    def loop(self) -> int:
-        """The number of the script's loop."""
-        return self.epoch + self.lag
-
-    @property
-    def first_needed(self) -> int:
-        """The earliest position that still needs training. It may have belonged to a replica that died."""
-        return self.within.holes[0][0] if self.within.holes else self.within.position
-
-    @property
-    def num_skipped(self) -> int:
-        """How many positions of all epochs were skipped."""
-        return self.skipped_before + self.within.num_skipped
-
-    def restarted(self, loop: int) -> Place:
-        """Return the place at which the loop with this number begins a new pass over the data."""
-        return Place(loop - self.lag, lag=self.lag, skipped_before=self.num_skipped)
-
-    def continued_by(self, loop: int) -> Place:
-        """Return the place at which the loop with this number continues the current pass."""
-        return self if loop == self.loop else replace(self, lag=loop - self.epoch, index=0)
-
-    def drawn(self, within: StreamPosition) -> Place:
-        """Return the place after one more draw, which has reached `within`."""
-        return Place(self.epoch, within, self.lag, self.index + 1, self.skipped_before)
-
-    def skipping(self, entries: Iterable[Entry]) -> Place:
-        """Return this place without those of the positions that belong to its epoch."""
-        spans = [span for epoch, span in entries if epoch == self.epoch]
-        return replace(self, within=self.within.skipping(spans)) if spans else self
-
-    def wrapped(self, total: int | None, planned: int | None = None) -> Place:
-        """Return this place, or the start of the next pass or loop if one of them is complete.
-
-        A pass has `total` positions, if that number is known. A loop has `planned` draws, or else one pass.
-        """
-        place = self.restarted(self.loop + 1) if self.within.ended(total) else self
-        if not planned or total == 0:
-            return place
-        if self.index >= planned:
-            return place.continued_by(self.loop + 1)
-        return replace(place.continued_by(self.loop), index=self.index)
-
 
 class Deal(NamedTuple):
-    """The division of one draw among the replicas."""
+    """A draw of the running step, with what its loader knows about it."""
 
-    epoch: int
-    takers: Sequence[str]
-    """The replica that takes each share. A replica may take several."""
-    share: Callable[[int], Iterable[Span]]
-    """Returns the positions of the share with the given number."""
+    draw: Draw
+    label: Callable[[Part], str] = str
+    """Returns the words with which a user finds the samples of a part."""
     mobility: Data = Data.MOVABLE
-    """Whether another replica could take a share, borrow it from a lane, or not read it at all."""
-    label: Callable[[int], str] = "share {}".format
-    """Returns the words with which a user finds the samples of the share with the given number."""
+    """Whether another replica could take a part, borrow it from a lane, or not read it at all."""
     skipped_in_lane: int = 0
     """How many batches were skipped directly before this rank's in its lane."""
 
-    def held_by(self, is_wanted: Callable[[str], bool]) -> Iterator[Span]:
-        """Yield the positions of the wanted replicas."""
-        for number, taker in enumerate(self.takers):
-            if is_wanted(taker):
-                yield from self.share(number)
+    def held_by(self, replicas: Collection[str]) -> list[Span]:
+        """Return the positions that these replicas have taken."""
+        return [span for part in self.draw.held_by(replicas) for span in part.position]
 
 
 class Ledger:
@@ -147,7 +75,7 @@ class Ledger:
 
     def held_by(self, replicas: Collection[str]) -> set[Entry]:
         """Return the positions that these replicas have drawn in the running step."""
-        return {(deal.epoch, span) for deal in self.deals for span in deal.held_by(replicas.__contains__)}
+        return {(deal.draw.start.epoch, span) for deal in self.deals for span in deal.held_by(replicas)}
 
     def propose(self, entries: Iterable[Entry]) -> None:
         """Ask to skip positions for good. That takes effect when the replicas have called `agree`."""
@@ -159,9 +87,9 @@ class Ledger:
 
     def lost_without(self, voters: Collection[str]) -> list[Span]:
         """Return the running step's positions that are drawn again if only these replicas vote."""
-        present = set(voters)
-        movable = [d for d in self.deals if d.mobility is Data.MOVABLE and not present.issuperset(d.takers)]
-        return [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
+        absent = {replica for deal in self.deals for replica, _ in deal.draw.ranks}.difference(voters)
+        movable = [deal for deal in self.deals if absent and deal.mobility is Data.MOVABLE]
+        return [span for deal in movable for span in deal.held_by(absent)]
 
     def commit(self, voters: Collection[str]) -> None:
         """Advance past the running step's positions. Those of a replica without a vote are drawn again.

@@ -20,7 +20,7 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.state.digest import sums_of
 from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
-from ftkit.runtime.step.passes import Averager
+from ftkit.runtime.step.passes import Passes
 
 _GRADIENTS = (
     "with planned_batch, only backward() may change the gradients within a batch's forward and backward "
@@ -60,11 +60,9 @@ def marks_of(tensors: Sequence[torch.Tensor], *, reads: bool = False) -> Marks:
 class PartWatch:
     """Watches the parameters and their gradients during some parts. A thorough watch reads the values."""
 
-    def __init__(
-        self, parameters: Sequence[torch.Tensor], replicas: Sequence[Averager], *, is_thorough: bool
-    ) -> None:
+    def __init__(self, parameters: Sequence[torch.Tensor], passes: Passes, *, is_thorough: bool) -> None:
         self._parameters = parameters
-        self._replicas = replicas
+        self._passes = passes
         self._is_thorough = is_thorough
         self._mutes = False
         self._is_first = True
@@ -92,11 +90,12 @@ class PartWatch:
             return run(outputs, roots, *args, **kwargs)
         self._compare_gradients()
         self._gradients = marks_of(())  # The backward pass may free them.
+        self._passes.divisor.take_back()
         if self._mutes and kwargs.get("accumulate_grad"):
             roots = tuple(map(muted, roots))
         try:
             with ExitStack() as stack:
-                for replica in self._replicas:  # ftkit reads and scales the gradients after this pass.
+                for replica in self._passes.replicas:  # ftkit reads and scales the gradients after this pass.
                     replica.finish_reductions(stack)
                 return run(outputs, roots, *args, **kwargs)
         except RuntimeError as error:

@@ -5,8 +5,10 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftkit.core.draw import BatchRule, make_draw
+from ftkit.core.ledger import Deal, Ledger
+from ftkit.core.place import Place
 from ftkit.core.triage import Data
-from ftkit.data.ledger import Deal, Ledger, Place
 
 STEPS = st.lists(
     st.tuples(
@@ -23,11 +25,9 @@ def draw(ledger, members, total, planned):
     while ledger.head.within.ended(total):
         ledger.draw(ledger.head.wrapped(total, planned))
     start = ledger.head
-    spans, within = start.within.take(len(members), total)
-    at = [position for span in spans for position in range(*span)]
-    deal = Deal(start.epoch, members[: len(at)], lambda i: [(at[i], at[i] + 1)])
-    ledger.draw(start.drawn(within).wrapped(total, planned), deal)
-    return start, [(member, start.epoch, position) for member, position in zip(members, at, strict=False)]
+    drawn = make_draw(start, [(member, 0) for member in members], total, BatchRule())
+    ledger.draw(start.drawn(drawn.after).wrapped(total, planned), Deal(drawn))
+    return start, [(part.taker[0], start.epoch, part.first) for part in drawn.held_by(members)]
 
 
 def run(steps, total, planned):
@@ -75,7 +75,7 @@ def test_each_planned_loop_has_the_planned_number_of_draws(steps, total, planned
 
 def test_the_batch_of_a_dead_replica_with_its_own_data_is_not_drawn_again():
     ledger = Ledger()
-    spans, within = ledger.head.within.take(1, None)
-    ledger.draw(Place().drawn(within), Deal(0, "ab", lambda _: spans, mobility=Data.FIXED))
+    drawn = make_draw(Place(), [("a", 0), ("b", 0)], None, BatchRule(is_shared=False))
+    ledger.draw(Place().drawn(drawn.after), Deal(drawn, mobility=Data.FIXED))
     ledger.commit("a")
     assert ledger.place.first_needed == 1

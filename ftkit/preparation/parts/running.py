@@ -6,10 +6,6 @@ first rank's buffers follow the first batch, as under DDP.
 
 In a job's first step, a rank without an extra batch runs a *trial*: a copy of its own batch, as an extra part
 that adds zeros to the gradients. What would fail during an absence then fails at the start.
-
-The average divides by the present ranks, and should divide by the planned ones. The gradients are therefore
-multiplied by `share` afterwards, and the earlier ones are divided by it beforehand. That commutes with
-averaging, so `no_sync`, gradient scalers and FSDP2 need no special code, and no loss is rescaled.
 """
 
 from __future__ import annotations
@@ -17,21 +13,21 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 
 from ftkit.algorithms.torch_inside import muted, outside_compiler
-from ftkit.data.part_traces import Traces
-from ftkit.data.part_watch import PartWatch, marks_of
+from ftkit.data.drawn import Drawn, LoadedPart
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
+from ftkit.preparation.parts.traces import Traces
+from ftkit.preparation.parts.watch import PartWatch, marks_of
 from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
-from ftkit.runtime.state.seeds import Generators, restored, seed
+from ftkit.runtime.state.seeds import restored, seed
 from ftkit.runtime.step.planned import SKIPS_BACKWARD
 
 T = TypeVar("T")
@@ -51,67 +47,19 @@ class _NoAttribute(ConfigError, AttributeError):
     """The script has used a loader's item as a batch. Frameworks probe such an item with `hasattr`."""
 
 
-class Unloaded(NamedTuple):
-    """Stands for a batch that is loaded whenever it runs, so that memory does not grow with the plan."""
-
-    load: Callable[[], Any]
-
-
-@dataclass
-class PlannedPart:
-    """One planned rank's batch."""
-
-    batch: Any
-    """The batch, or `Unloaded`."""
-    slot: int
-    """The planned rank."""
-    key: str
-    """Names the random numbers of its passes."""
-    is_filler: bool = False
-    """Whether the planned rank has run out of lanes, so that the batch must get no gradient."""
-    is_trial: bool = False
-    is_moved: bool = False
-    """Whether `batch` is on the device already."""
-    reached: dict[str, Any] = field(default_factory=dict)
-    """The generators' states after its latest pass. A GAN, for example, runs the parts twice."""
-
-    @property
-    def counts(self) -> bool:
-        """Whether the job trains on this batch."""
-        return not (self.is_filler or self.is_trial)
-
-    def loaded(self) -> Any:
-        """Return the batch, after loading it if this part does not hold it."""
-        return self.batch.load() if type(self.batch) is Unloaded else self.batch
-
-
-@dataclass(frozen=True)
-class PlannedDraw:
-    """One rank's parts of a draw."""
-
-    members: list[PlannedPart]
-    """The parts, of which the rank's own is the last."""
-    key: str
-    """Names the random numbers of the code around the parts."""
-    share: float
-    """The number of present ranks, over the number of planned ranks that have a real batch."""
-    generators: Generators
-    """The generators that each part seeds."""
-    traces: Traces
-    is_thorough: bool
-    """Whether to run the costly checks of `PartWatch`."""
-
-
 class Parts:
     """Runs one rank's parts of a draw. A prepared loader yields this object, and `ftkit.parts` opens it.
 
     `move` is a framework's function that moves a batch to a device.
     """
 
-    def __init__(self, manager: Manager, draw: PlannedDraw, move: Callable[..., Any] | None = None) -> None:
+    def __init__(
+        self, manager: Manager, drawn: Drawn, traces: Traces, move: Callable[..., Any] | None = None
+    ) -> None:
         self._manager = manager
         self._passes = passes_of(manager)
-        self._draw = draw
+        self._drawn = drawn
+        self._traces = traces
         self._move = move
         self._destination: tuple[torch.device, dict[str, Any]] | None = None
 
@@ -125,7 +73,7 @@ class Parts:
 
     def __copy__(self) -> Parts:
         """Allow a shallow copy. `deepcopy` and `torch.save` would read the batch, and call `__reduce__`."""
-        copied = Parts(self._manager, self._draw, self._move)
+        copied = Parts(self._manager, self._drawn, self._traces, self._move)
         copied._destination = self._destination
         return copied
 
@@ -140,7 +88,7 @@ class Parts:
         self._destination = device, options
         return self
 
-    def _moved(self, part: PlannedPart, batch: Any) -> Any:
+    def _moved(self, part: LoadedPart, batch: Any) -> Any:
         """Return the batch of a part on its device."""
         if self._move is None or self._destination is None:
             return batch
@@ -150,20 +98,20 @@ class Parts:
 
     def open(self) -> Generator[Any, None, None]:
         """Yield the batches to the script's own loop."""
-        if self._draw.members[0].is_trial:
+        if self._drawn.members[0].is_trial:
             self._passes.planned.show_trial()
         with closing(self.run()) as running:
             for _, batch in running:
                 yield batch
 
-    def run(self) -> Generator[tuple[PlannedPart, Any], None, None]:
+    def run(self) -> Generator[tuple[LoadedPart, Any], None, None]:
         """Yield the parts with their batches. The gradients then grow by the mean over the planned ranks."""
         planned = self._passes.planned
         planned.refuse_in_part("another `ftkit.parts`")
         loader_interface(self._manager).start_step()
         if not planned.may_lack:
-            [part] = self._draw.members
-            with restored(self._draw.generators), ExitStack() as stack:
+            [part] = self._drawn.members
+            with restored(self._drawn.generators), ExitStack() as stack:
                 yield part, self._enter(part, stack)
             return
         planned.seed.check_draws()
@@ -171,28 +119,30 @@ class Parts:
             for replica in self._passes.replicas:
                 replica.before_parts()
         try:
-            with restored(self._draw.generators):
-                yield from self._run_watched()
+            parameters = self._parameters()
+            with (
+                restored(self._drawn.generators),
+                self._passes.divisor.applying(self._drawn.draw.share, parameters),
+            ):
+                yield from self._run_watched(parameters)
         except ConfigError:
             raise
         except BaseException:
             self._manager.report_error(FtkitError(_LEFT))
             raise
 
-    def _run_watched(self) -> Iterator[tuple[PlannedPart, Any]]:
-        draw = self._draw
-        parameters = self._parameters()
-        _scale(parameters, 1 / draw.share)
-        lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(draw.members) > 1 else []
-        undoing = draw.traces.begin()
-        watched = [*parameters, *draw.traces.other_parameters()] if draw.is_thorough else parameters
-        begin_watch = partial(PartWatch, watched, self._passes.replicas, is_thorough=draw.is_thorough)
+    def _run_watched(self, parameters: list[torch.Tensor]) -> Iterator[tuple[LoadedPart, Any]]:
+        drawn = self._drawn
+        lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(drawn.members) > 1 else []
+        undoing = self._traces.begin()
+        watched = [*parameters, *self._traces.other_parameters()] if drawn.is_thorough else parameters
+        begin_watch = partial(PartWatch, watched, self._passes, is_thorough=drawn.is_thorough)
         watch = begin_watch()
         num_backwards = []
-        for part in draw.members:
+        for part in drawn.members:
             before = self._passes.num_begun
-            is_first = part is draw.members[0]
-            is_own = part is draw.members[-1]
+            is_first = part is drawn.members[0]
+            is_own = part is drawn.members[-1]
             with ExitStack() as stack:
                 batch = self._enter(part, stack)
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
@@ -210,7 +160,6 @@ class Parts:
             if is_first and not is_own:
                 watch = begin_watch()
         self._end_with_average(has_skipped=num_backwards[-1] < max(num_backwards))
-        _scale(parameters, draw.share)
 
     def _end_with_average(self, *, has_skipped: bool) -> None:
         """Average the gradients unless the own part has. `has_skipped` means that it lacks a backward pass.
@@ -237,11 +186,11 @@ class Parts:
         wrapped = (p for replica in self._passes.replicas for p in replica.parameters)
         return [*{id(p): p for found in (optimized, wrapped) for p in found}.values()]
 
-    def _enter(self, part: PlannedPart, stack: ExitStack) -> Any:
+    def _enter(self, part: LoadedPart, stack: ExitStack) -> Any:
         """Prepare for one part until `stack` is closed, and return its batch."""
-        is_own = part is self._draw.members[-1]
+        is_own = part is self._drawn.members[-1]
         batch = part.batch if part.is_moved else self._lend(part, stack)
-        generators = self._draw.generators
+        generators = self._drawn.generators
         if not part.reached:
             seed(part.key, generators)
         for name, state in part.reached.items():
@@ -252,7 +201,7 @@ class Parts:
         )
         return batch
 
-    def _lend(self, part: PlannedPart, stack: ExitStack) -> Any:
+    def _lend(self, part: LoadedPart, stack: ExitStack) -> Any:
         """Load and move a batch. Keep the result only if it changes, because a later loop must see that."""
         loaded = part.loaded()
         before = marks_of([*tensors_within(loaded)])
@@ -282,14 +231,6 @@ def _take_from_graph(parameters: Sequence[torch.Tensor]) -> None:
     for parameter in parameters:
         if parameter.grad is not None:
             parameter.grad = parameter.grad.clone()
-
-
-@torch.no_grad()
-def _scale(parameters: Sequence[torch.Tensor], factor: float) -> None:
-    if factor != 1:
-        for parameter in parameters:
-            if parameter.grad is not None:
-                parameter.grad.mul_(factor)
 
 
 _advance: Callable[..., Any] = outside_compiler(next)

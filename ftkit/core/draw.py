@@ -1,0 +1,167 @@
+"""Decide which rank trains on which data in a step (invariant I25).
+
+A *draw* takes the next positions of the data and divides them into *parts*, each of which is one forward and
+backward pass. Every rank computes the same draw from its ledger and from the ranks that are present, so no
+rank has to communicate.
+
+With a *plan*, a draw has one *slot* for each planned rank, and the present ranks share the slots. Without
+one, it has one slot for each present rank, so the batch shrinks when a replica is absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+from ftkit.core.place import Place, Span, StreamPosition, num_positions, slice_spans
+
+Taker = tuple[str, int]
+"""A replica's id, and the number of a rank within that replica."""
+
+
+class Part(NamedTuple):
+    """The data of one forward and backward pass."""
+
+    slot: int
+    taker: Taker
+    position: tuple[Span, ...]
+    """The positions to load. A whole batch has one."""
+    seed: tuple[int, int, int]
+    """Names its random numbers, whichever rank runs it: an epoch, a position and its slot."""
+    weight: int
+    """How many of its positions count in the gradient. A *filler* has the weight zero."""
+    is_copy: bool = False
+    """Whether it only repeats positions that another part has taken, because the data has run out."""
+
+    @property
+    def first(self) -> int:
+        """Its first position, which is the only one of a whole batch."""
+        return self.position[0][0]
+
+
+@dataclass(frozen=True, slots=True)
+class Draw:
+    """The parts that all ranks together run for one item of a loader."""
+
+    start: Place
+    after: StreamPosition
+    """How far the job has read its data once it has trained on this draw."""
+    parts: tuple[Part, ...]
+    ranks: Sequence[Taker]
+    """The ranks that are present."""
+    divisor: int
+    """The number by which the sum of all ranks' gradients is divided."""
+    is_weighted: bool
+    """Whether the ranks differ in their data, so that each needs a weight in place of an equal share."""
+
+    @property
+    def share(self) -> float:
+        """The factor that turns an average over the present ranks into the average over this draw."""
+        return len(self.ranks) / self.divisor
+
+    def of(self, taker: Taker) -> list[Part]:
+        """Return the parts that one rank runs, by their slots."""
+        return [part for part in self.parts if part.taker == taker]
+
+    def held_by(self, replicas: Collection[str]) -> list[Part]:
+        """Return the parts through which these replicas have taken positions."""
+        return [part for part in self.parts if part.taker[0] in replicas and not part.is_copy]
+
+
+class BatchRule(NamedTuple):
+    """Gives each slot one whole batch."""
+
+    plan: int = 0
+    """The number of planned ranks, or 0 for a batch that shrinks."""
+    rotates: bool = True
+    """Whether the slots of absent ranks go to other ranks in each draw, which evens out their work."""
+    served: Sequence[int] | None = None
+    """The slots that have a batch, in the order of their positions, if lanes have decided that."""
+    is_shared: bool = True
+    """Whether all ranks read one sequence. Otherwise each reads the same position of its own loader."""
+
+    def taker_of(self, index: int, slot: int, present: int) -> int:
+        """Return which of the present ranks takes a slot in the loop's draw with this index.
+
+        The ranks of a replica get equally many slots, which their collectives need, because the plan and
+        `present` are multiples of the replica's size.
+        """
+        turn = index * self.rotates * (self.plan - present)
+        return slot if slot < present else (turn + slot - present) % present
+
+    def takers(self, ranks: Sequence[Taker], index: int) -> list[Taker]:
+        """Return the rank that takes each slot."""
+        return [ranks[self.taker_of(index, slot, len(ranks))] for slot in range(self.plan or len(ranks))]
+
+    def count(self, ranks: Sequence[Taker]) -> int:
+        """Return how many positions a full draw takes."""
+        if self.served is not None:
+            return len(self.served)
+        return (self.plan or len(ranks)) if self.is_shared else 1
+
+
+class SampleRule(NamedTuple):
+    """Divides single samples evenly among the slots, and a slot's samples into equally many parts."""
+
+    size: int
+    """The number of samples in a full draw."""
+    batch_size: int
+    """The most samples in a part."""
+    least: int
+    """The fewest samples in a part that has any."""
+    together: int = 1
+    """How many consecutive slots split the batch of one replica, and therefore have one weight."""
+
+
+def make_draw(start: Place, ranks: Sequence[Taker], total: int | None, rule: BatchRule | SampleRule) -> Draw:
+    """Return the draw at the place `start`, in data with `total` positions, of which some must be left."""
+    if isinstance(rule, SampleRule):
+        # BatchNorm cannot train on one sample, so the draw before the last leaves two.
+        is_one_left = min(rule.least, rule.size - 1) > 1 and start.within.left(total) == rule.size + 1
+        spans, after = start.within.take(rule.size - is_one_left, total)
+        parts = tuple(_parts_of_samples(spans, ranks, rule))
+        return Draw(start, after, parts, ranks, len(ranks), num_positions(spans) < rule.size)
+    spans, after = start.within.take(rule.count(ranks), total)
+    parts = tuple(_parts_of_batches(start, [at for span in spans for at in range(*span)], ranks, rule))
+    counted = sum(part.weight for part in parts)
+    if rule.plan:
+        return Draw(start, after, parts, ranks, counted, is_weighted=False)
+    return Draw(start, after, parts, ranks, len(ranks), is_weighted=counted < len(ranks))
+
+
+def _parts_of_batches(
+    start: Place, positions: list[int], ranks: Sequence[Taker], rule: BatchRule
+) -> Iterator[Part]:
+    slots = range(len(positions)) if rule.served is None else rule.served
+    taken = dict(zip(slots, positions, strict=True))
+    # `DistributedSampler` pads a short draw with copies that count, and a plan must train the same model.
+    pads = rule.plan > 0 and rule.served is None
+    for slot, taker in enumerate(rule.takers(ranks, start.index)):
+        is_copy = rule.is_shared and slot not in taken
+        at = taken.get(slot, positions[slot % len(positions)])
+        seed = start.epoch, start.within.position, slot
+        yield Part(slot, taker, ((at, at + 1),), seed, int(pads or not is_copy), is_copy)
+
+
+def _parts_of_samples(spans: tuple[Span, ...], ranks: Sequence[Taker], rule: SampleRule) -> Iterator[Part]:
+    """Give all ranks equally many parts, because their collectives would otherwise not match."""
+    num_parts = -(-num_positions(spans) // (len(ranks) * rule.batch_size))
+    filler = slice_spans(spans, 0, rule.least)
+    of_replicas = _split(spans, len(ranks) // rule.together, rule.least)
+    of_ranks = (one for share in of_replicas for one in _split(share, rule.together, rule.least))
+    for slot, (taker, share) in enumerate(zip(ranks, of_ranks, strict=True)):
+        for own in _split(share, num_parts, rule.least):
+            position = own or filler
+            yield Part(slot, taker, position, (0, position[0][0], slot), num_positions(own), not own)
+
+
+def _split(spans: tuple[Span, ...], number: int, least: int) -> list[tuple[Span, ...]]:
+    """Split positions evenly into `number` shares, each of which has at least `least` or none."""
+    if number == 1:
+        return [spans]
+    count = num_positions(spans)
+    each, rest = divmod(count, max(1, min(number, count // least)))
+    edges = [at * each + min(at, rest) for at in range(number + 1)]
+    return [slice_spans(spans, first, last) for first, last in pairwise(edges)]

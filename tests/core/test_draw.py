@@ -1,0 +1,136 @@
+"""A draw gives each position to one rank, and with a plan it does not depend on who is present."""
+
+from collections import Counter
+from itertools import islice
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ftkit.core.draw import BatchRule, SampleRule, make_draw
+from ftkit.core.place import Place, StreamPosition
+from ftkit.data.samples.taken import Taken, least_of, spans_of
+
+
+def flat(spans):
+    return [p for start, stop in spans for p in range(start, stop)]
+
+
+@st.composite
+def places(draw: st.DrawFn) -> StreamPosition:
+    """A position with up to three holes."""
+    edges = sorted(draw(st.sets(st.integers(0, 40), max_size=6)))
+    holes = tuple(zip(edges[::2], edges[1::2], strict=False))
+    return StreamPosition(draw(st.integers(edges[-1] if edges else 0, 60)), holes)
+
+
+def ranks_of(replicas, size=1):
+    return [(replica, rank) for replica in replicas for rank in range(size)]
+
+
+def listed(draw):
+    return [(part.taker[0], part.first, part.weight) for part in draw.parts]
+
+
+def test_a_shrinking_batch_has_a_slot_for_each_present_rank_and_fillers_at_its_end():
+    full = make_draw(Place(0, StreamPosition(4, ((1, 2),))), ranks_of("abc"), 8, BatchRule())
+    assert listed(full) == [("a", 1, 1), ("b", 4, 1), ("c", 5, 1)]
+    assert (full.after, full.share, full.is_weighted) == (StreamPosition(6), 1, False)
+    short = make_draw(Place(0, full.after), ranks_of("abc"), 8, BatchRule())
+    assert listed(short) == [("a", 6, 1), ("b", 7, 1), ("c", 6, 0)]
+    assert short.is_weighted
+    assert not short.held_by("c")
+
+
+def test_a_plan_pads_its_last_draw_as_a_distributed_sampler_does():
+    draw = make_draw(Place(0, StreamPosition(4)), ranks_of("ac"), 6, BatchRule(3))
+    assert listed(draw) == [("a", 4, 1), ("c", 5, 1), ("a", 4, 1)]
+    assert (draw.divisor, draw.is_weighted) == (3, False)
+    assert [part.slot for part in draw.held_by("a")] == [0]
+
+
+def test_a_planned_rank_without_a_lane_is_not_in_the_divisor():
+    draw = make_draw(Place(), ranks_of("ab"), None, BatchRule(4, served=[3, 0, 1]))
+    assert [(taker, weight) for taker, _, weight in listed(draw)] == [("a", 1), ("b", 1), ("a", 0), ("b", 1)]
+    assert [draw.parts[slot].first for slot in (3, 0, 1)] == [0, 1, 2]
+    assert draw.share == 2 / 3
+
+
+def test_replicas_with_their_own_loaders_read_the_same_position():
+    draw = make_draw(Place(0, StreamPosition(3)), ranks_of("ab"), 9, BatchRule(is_shared=False))
+    assert listed(draw) == [("a", 3, 1), ("b", 3, 1)]
+    assert draw.after == StreamPosition(4)
+
+
+@given(st.integers(1, 8), st.integers(1, 3), st.integers(0, 9), st.integers(1, 30), st.data())
+def test_a_plan_changes_only_the_takers_in_an_absence(replicas, size, index, total, data):
+    start = Place(2, StreamPosition(data.draw(st.integers(0, total - 1))), index=index)
+    present = sorted(data.draw(st.sets(st.sampled_from("abcdefgh"[:replicas]), min_size=1)))
+    whole, lacking = (
+        make_draw(start, ranks_of(members, size), total, BatchRule(replicas * size))
+        for members in ("abcdefgh"[:replicas], present)
+    )
+    assert [part._replace(taker=None) for part in lacking.parts] == [
+        part._replace(taker=None) for part in whole.parts
+    ]
+    assert (lacking.after, lacking.divisor) == (whole.after, replicas * size)
+    loads = Counter(part.taker for part in lacking.parts)
+    assert set(loads) == set(ranks_of(present, size))
+    assert max(loads.values()) - min(loads.values()) <= 1
+    assert all(loads[replica, rank] == loads[replica, 0] for replica, rank in loads)
+
+
+@given(
+    place=places(),
+    rest=st.integers(1, 60),
+    batch_size=st.integers(1, 9),
+    replicas=st.integers(1, 6),
+    size=st.integers(1, 3),
+)
+def test_the_ranks_samples_are_disjoint_whole_and_nearly_equal(place, rest, batch_size, replicas, size):
+    """Each sample is taken by exactly one rank, in the stream's last batch too; holes come first."""
+    ranks = ranks_of("abcdef"[:replicas], size)
+    total = place.position + rest
+    full = batch_size * len(ranks)
+    rule = SampleRule(full, batch_size, least_of(batch_size), size)
+    views = [Taken(Place(0, place), ranks, total, rule, me) for me in ranks]
+    to_do = flat(place.holes) + list(range(place.position, total))
+    number = min(full, len(to_do)) - (batch_size > 2 and len(to_do) == full + 1)
+    assert [p for view in views for p in flat(view.mine)] == to_do[:number], "never is a single sample left"
+    draw = views[0].draw
+    assert all(view.draw == draw for view in views)
+    # In the last batch a rank may take no sample instead of a single one.
+    counts = [part.weight for part in draw.parts if part.weight or rule.least == 1]
+    assert max(counts) - min(counts) <= 1
+    assert max(counts) <= batch_size
+    if batch_size > 2 and size == 1 and number > 1:
+        assert min(counts) > 1, "a BatchNorm refuses a single sample"
+    if number >= 2 * len(ranks):
+        assert len(counts) == len(ranks)
+    assert draw.is_weighted == (number < full)
+    assert flat(draw.after.holes) + list(range(draw.after.position, total)) == to_do[number:]
+    assert all(len(flat(part.position)) == (part.weight or min(rule.least, number)) for part in draw.parts)
+    for at, replica in enumerate("abcdef"[:replicas]):
+        group = views[at * size : (at + 1) * size]
+        held = spans_of(draw.held_by(replica))
+        assert flat(held) == [p for view in group for p in flat(view.mine)]
+        assert {view.weight for view in group} == {len(flat(held))}
+        for view in group if held else ():
+            # The mean over ranks of (scale × mean over the rank's samples) is the mean over the samples.
+            [part] = view.parts
+            assert view.loss_scale(part) / size == pytest.approx(part.weight / view.weight)
+        again = draw.after.without(held)
+        assert again.num_trained == draw.after.num_trained - group[0].weight
+        assert again.without(()) == again
+
+
+def test_consecutive_draws_of_samples_cover_the_stream():
+    start = Place(0, StreamPosition(5, ((1, 2), (3, 4))))
+    taken = Taken(start, ranks_of("ab"), 20, SampleRule(6, 3, 2), ("b", 0))
+    assert [flat(part.position) for part in taken.parts_from(0)] == [[6, 7, 8], [12, 13, 14], [18, 19]]
+
+
+def test_a_stream_with_few_samples_per_step_reaches_its_end():
+    """The second to last batch must not be shortened to nothing when a rank could take more samples."""
+    taken = Taken(Place(), ranks_of("a"), 4, SampleRule(1, 8, 2), ("a", 0))
+    assert [flat(part.position) for part in islice(taken.parts_from(0), 9)] == [[0], [1], [2], [3]]
