@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeVar
 
 import torch
@@ -43,14 +43,16 @@ def num_storage_users(tensor: torch.Tensor) -> int:
     return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
 
 
-def norms(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
-    """Yield the norms of the tensors that have one, in at least float32. A GPU needs few kernels for that."""
+def norms(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the norms of the tensors that have one, in at least float32, with few kernels on a GPU."""
     alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     for tensor in tensors:
         alike.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    found: list[torch.Tensor] = []
     for (_, dtype), group in alike.items():
         if (dtype.is_floating_point or dtype.is_complex) and dtype.itemsize > 1:
-            yield from torch._foreach_norm(group, 2, torch.float32 if dtype.itemsize == 2 else None)
+            found += torch._foreach_norm(group, 2, torch.float32 if dtype.itemsize == 2 else None)
+    return found
 
 
 def children_of(module: nn.Module) -> dict[str, nn.Module | None]:
