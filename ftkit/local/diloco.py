@@ -201,7 +201,7 @@ class DiLoCo:
         """Whether the script has made its last step, and waits until those of all replicas are averaged."""
         self._is_in_round = False
         """Whether the training thread does its part of a round, which may call the script's hooks."""
-        self._last_save = LastSave(self._timed)
+        self._last_save = LastSave(self._timed, trained)
         self._resumed_at: int | None = None
         """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
         self._begun = False
@@ -259,9 +259,10 @@ class DiLoCo:
         finally:
             while self._hooks:
                 self._hooks.pop().remove()
-            self._round_thread.close(finished=finished)
-        if finished and self._is_writer and self._manager.settings.group_rank == 0:
-            self._last_save.fail_if_outdated()
+            with self._last_save.set_aside():
+                self._round_thread.close(finished=finished)
+            is_writer = self._is_writer and self._manager.settings.group_rank == 0
+            self._last_save.end(is_writer=finished and is_writer)
 
     # -- the final round -------------------------------------------------------------------------------
 
@@ -327,7 +328,7 @@ class DiLoCo:
         ):
             logger.warning(DATA_RESTARTS)
         self.local_step += 1
-        self._last_save.forget()
+        self._last_save.note_step()
         if self._script.reach(LoopPoint.AFTER_UPDATE):
             self._num_dry += 1
             self._allocator.put_back()
@@ -397,7 +398,8 @@ class DiLoCo:
             )
         self._is_in_round = True
         try:
-            self._follow_round()
+            with self._last_save.set_aside():
+                self._follow_round()
         finally:
             self._is_in_round = False
 
@@ -488,7 +490,7 @@ class DiLoCo:
             self._save_schedules()
         self._round.merged = place.number
         if place.has_updates:
-            self._last_save.note_round()
+            self._last_save.note_round(is_requested=self._syncing > 0)
         if place.asked_for and self._syncing:
             self._syncing -= 1
         self._sent[fragment] = self._taken
@@ -594,7 +596,6 @@ class DiLoCo:
 
     def sync(self) -> None:
         """Synchronize the whole model now. All replicas must call this method, between two inner steps."""
-        self._last_save.forget()
         self._syncing = self._schedule.num_fragments
         try:
             self._look_in()
@@ -613,7 +614,7 @@ class DiLoCo:
         Use this for evaluation or export. The replica's own weights are restored afterwards.
 
         These are the weights of the last round, and nothing is communicated. If the script's last save
-        lacks steps that the final round then averages, the writer exits with an error.
+        lacks steps that `sync` or the final round then averages, the writer exits with an error.
         """
         self._hold_global()
         reshard(self._modules)

@@ -1,5 +1,6 @@
 """The model that local training saves has all steps of all replicas, or the script fails."""
 
+import contextlib
 import copy
 import io
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import time
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 
@@ -166,6 +168,82 @@ def test_a_last_save_within_the_block_fails_the_script_if_it_lacks_steps(
 
     replicas(2, fn)
     assert unsaved_code() == code
+
+
+def write(value):
+    torch.save(value, io.BytesIO())
+
+
+ACTS = {
+    "sync": lambda line: line.local.sync(),
+    "evaluate": lambda line: line.model(torch.ones(1)),
+    "log": lambda line: line.model.state_dict(),
+    "metric": lambda line: write(torch.tensor(0.25)),
+    "save": lambda line: write(line.model.state_dict()),
+    "safetensors": lambda line: safetensors.torch.save(line.model.state_dict()),
+    "half": lambda line: write([one.detach().half() for one in line.model.parameters()]),
+    "scaled": lambda line: write([one.detach() / 3 for one in line.model.parameters()]),
+    "copy": lambda line: vars(line).update(kept=copy.deepcopy(line.model.state_dict())),
+    "save-copy": lambda line: write(line.kept),
+}
+
+
+def act(line, script):
+    """Run the acts that a text names. Those in brackets share one `global_parameters()` block."""
+    for word in script.split():
+        with line.local.global_parameters() if word.startswith("[") else contextlib.nullcontext():
+            for name in word.strip("[]").split(","):
+                ACTS[name](line)
+
+
+@pytest.mark.parametrize(
+    ("within", "afterwards", "code"),
+    [
+        ("[save] sync", "", FINAL_EXIT),
+        ("[log] sync", "", FINAL_EXIT),
+        ("[save] sync [evaluate]", "evaluate", FINAL_EXIT),
+        ("[save] sync [log]", "", FINAL_EXIT),
+        ("[evaluate,save] sync", "", FINAL_EXIT),
+        ("[save]", "log metric", FINAL_EXIT),
+        ("[save] [log]", "[evaluate,log]", FINAL_EXIT),
+        ("[safetensors]", "log", FINAL_EXIT),
+        ("[copy] save-copy", "log", FINAL_EXIT),
+        ("[copy]", "save-copy log", FINAL_EXIT),
+        ("[save] sync [save]", "", 0),
+        ("[save] sync save", "", 0),
+        ("[save] sync", "half", 0),
+        ("[save]", "[scaled]", 0),
+        ("[save]", "safetensors", 0),
+        ("[log] sync", "save", 0),
+        ("[evaluate,save] sync [evaluate]", "", 0),
+        ("[evaluate] [save] sync evaluate", "", 0),
+    ],
+)
+def test_only_a_save_of_the_new_weights_makes_up_for_one_that_lacks_steps(replicas, within, afterwards, code):
+    """A script that evaluates before and after `sync()` may keep the earlier model as its best one."""
+
+    def fn(manager, index):
+        line = Line(manager, index)
+        with line.local:
+            phase(line, EVERY + 1)
+            act(line, "[save]")  # A periodic save, which later steps follow.
+            phase(line, 1)
+            act(line, within)
+        act(line, afterwards)
+
+    replicas(1, fn)
+    assert unsaved_code() == code
+
+
+def test_a_checkpoint_of_ftkit_is_no_save_of_the_script(replicas, tmp_path):
+    def fn(manager, index):
+        line = Line(manager, index)
+        with line.local:
+            phase(line)
+            act(line, "[log] sync")
+
+    replicas(1, fn, checkpoint_dir=str(tmp_path), checkpoint_every=1)
+    assert unsaved_code() == FINAL_EXIT
 
 
 def test_a_replica_that_breaks_off_its_loop_leaves_its_samples_to_its_peer(replicas):
