@@ -50,6 +50,7 @@ def test_the_same_warning_is_a_false_alarm_for_another_script(warning, spec, cha
     [
         ("training has ended at step 6, but the rest of the script has failed on trainer-0", False),
         ("skipping the loop, because the loaded state is from a run that broke out of the loop early", True),
+        ("loaded the checkpoint step-6, because the peers have finished this training", True),
     ],
 )
 def test_only_a_kill_of_the_writer_just_before_a_break_explains_these_warnings(warning, needs_checkpoint):
