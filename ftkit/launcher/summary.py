@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.launcher.messages import NodeExit
-from ftkit.launcher.outcome import StartOutcome, shell_code
+from ftkit.launcher.outcome import STOP_CODES, StartOutcome, shell_code
 from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
 
@@ -21,6 +21,16 @@ def has_failed_late(outcome: StartOutcome) -> bool:
     """
     is_own = bool(outcome.symptoms) or not outcome.stopped
     return outcome.view.finished and outcome.status not in (0, LEFT_EXIT) and is_own
+
+
+def was_cut_off(outcome: StartOutcome) -> bool:
+    """Return whether a request to stop has ended a script that has trained, other than between two steps.
+
+    The script may have been writing its result.
+    """
+    view = outcome.view
+    is_at_risk = view.finished or (view.trained and not view.asked)
+    return is_at_risk and bool(outcome.stopped) and shell_code(outcome.status) in STOP_CODES
 
 
 def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
@@ -48,6 +58,8 @@ class LaunchSummary:
         self._raised: dict[str, Sequence[str]] = {}
         """The traceback of each group's latest failure."""
         self._has_finished = False
+        self._cut_off: dict[str, int] = {}
+        """The exit code of each group that a stop signal has ended while it may have been saving."""
         self.late_failure: tuple[str, StartOutcome] | None = None
         """The writer's start that has failed after the training, unless a restart has made up for it."""
 
@@ -59,6 +71,8 @@ class LaunchSummary:
     def start_ended(self, name: str, outcome: StartOutcome) -> None:
         """Take the end of a start of a group that has one node."""
         has_ended = not outcome.status and self._status.groups[name].was_in_quorum and not outcome.view.asked
+        if was_cut_off(outcome):
+            self._cut_off[name] = shell_code(outcome.status)
         if has_failed_late(outcome):
             self.late_failure = name, outcome
         elif has_ended and self.late_failure and self.late_failure[0] == name:
@@ -143,6 +157,10 @@ class LaunchSummary:
         if any(map(self._status.has_failed_to_save, self.exits)):
             code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
             return code, [f"the last checkpoint could not be saved; exiting with code {code}"]
+        if self._cut_off:
+            code = max(self._cut_off.values())
+            names = ", ".join(self._cut_off)
+            return code, [f"the signal has ended {names} (exit {code}), so the result may be incomplete"]
         if is_stopped:
             return 0, []
         if absent := [name for name, group in self._status.groups.items() if not group.view.joined]:

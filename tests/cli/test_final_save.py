@@ -27,7 +27,7 @@ killed, passed = pathlib.Path("killed"), pathlib.Path("passed")
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-manager = ftkit.Manager()
+manager = ftkit.Manager(handle_sigterm="unhandled" not in options)
 replica, optimizer = ftkit.prepare(manager, model, optimizer)
 is_victim = me == "trainer-0" and manager.settings.group_rank == 0 and not killed.exists()
 
@@ -42,6 +42,8 @@ def reach(here):
         if "peer ends first" in options:
             time.sleep(8)  # The peer waits five seconds for a last comparison.
         killed.write_text(str(os.getpid()))
+        if "stop" in options:
+            return time.sleep(4)  # The test stops the launcher meanwhile.
         wait_for(lambda: "host" not in options)
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -70,12 +72,14 @@ for _ in steps() if "own loop" in options else manager.steps(3):
 if "saves" in options:
     manager.save_checkpoint()
 reach("after the loop")
+if "evaluates" in options:
+    manager.average_metrics({"loss": 1.0})
 if "edits" in options:
     model.weight.data *= 2
 if "after shutdown" in options:
     manager.shutdown()
 save()
-if me != "trainer-0" and "after shutdown" not in options and "peer ends first" not in options:
+if me != "trainer-0" and {"after shutdown", "peer ends first", "stop"}.isdisjoint(options):
     wait_for(manager.errored)  # The peer evaluates until it knows of the death.
 if "averages" in options:
     manager.average_metrics({"loss": 1.0})
@@ -182,6 +186,35 @@ def test_a_save_that_is_lost_with_its_host_is_repeated_or_reported(
     assert run("trainer-0").wait(100) == code
     assert peer.wait(100) == 0
     assert (state_of(job), is_complete(tmp_path)) == (("stopped", False) if code else ("finished", True))
+
+
+@pytest.mark.parametrize(
+    ("point", "options", "flags", "is_saved"),
+    [
+        case("in the save", "", (), True),
+        case("after the loop", "", (), True),
+        case("after the loop", "evaluates", (), True),
+        case("after the loop", "evaluates,own loop", STORES, True),
+        case("in the save", "after shutdown", (), False, is_slow=True),
+        case("in the save", "unhandled", (), False),
+        case("in the save", "", ("--grace", 1), False),
+    ],
+)
+def test_a_launch_that_is_stopped_during_the_final_save_completes_it_or_fails(
+    start: Start,
+    tmp_path: Path,
+    job: tuple[str, ...],
+    point: str,
+    options: str,
+    flags: tuple[object, ...],
+    is_saved: bool,
+) -> None:
+    """The script that has started the launch would otherwise go on with half a file."""
+    run = launch(start, tmp_path, job, point, f"stop,{options}", *flags)
+    eventually((tmp_path / "killed").exists, "the end of the loop", 100)
+    run.signal(signal.SIGTERM)
+    assert (run.wait(100) == 0, is_complete(tmp_path)) == (is_saved, is_saved), run.text
+    assert is_saved or state_of(job) == "stopped"
 
 
 @pytest.mark.slow

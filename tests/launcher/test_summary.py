@@ -7,7 +7,7 @@ import pytest
 from ftkit.core.exits import Failure, Kind
 from ftkit.keeper.status_pipe import Remark
 from ftkit.launcher.messages import NodeExit
-from ftkit.launcher.outcome import StartOutcome
+from ftkit.launcher.outcome import KeeperView, StartOutcome
 from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.summary import LaunchSummary
@@ -65,3 +65,21 @@ def test_the_last_lines_repeat_each_warning_about_the_result_once():
         assert (code, lines[-3:-1]) == (0, ["WARNING: same batches", "WARNING: one replica"])
         assert "with 2 warnings about the result" in lines[-1]
         assert "ended well" not in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("view", "status", "code"),
+    [
+        (trained_to(9, finished=True), -15, 143),
+        (trained_to(9), -15, 143),
+        (trained_to(9, finished=True), 0, 0),
+        (trained_to(9, asked=True), 143, 0),
+        (KeeperView(), -15, 0),
+    ],
+)
+def test_a_stopped_launch_fails_if_the_signal_may_have_cut_off_a_save(view, status, code):
+    """A group that has left between two steps, or has not trained, was saving nothing."""
+    summary = LaunchSummary("job", StatusTracker("job", "a", 0.0), [signal.SIGTERM])
+    summary.exits["a"] = NodeExit(0, "")
+    summary.start_ended("a", StartOutcome(status=status, stopped="host", view=view))
+    assert summary.of_launch()[0] == code
