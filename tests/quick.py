@@ -14,11 +14,13 @@ COSTLY_FIXTURES = {"pool", "shards"}
 """These start processes that import torch. The stored times charge only their first test for that."""
 LONGER_TIERS = {"slow", "extended", "long", "deploy"}
 _PARITY = "test_ftkit_trains_the_same_model_as_torch"
+_PLANNED = "test_an_absence_does_not_change_the_result"
 MAIN_PATHS = {
     "fresh seeds": "test_no_schedule_of_this_commit_breaks_an_invariant",
     "the README": "test_the_readmes_script_trains_in_two_processes[stage-2]",
     "the commands": "test_a_job_can_be_launched_inspected_killed_and_drained",
     "a kill": "test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins",
+    "a plan and a kill": f"{_PLANNED}[torch_models-batch_norm_statistics]",
     "an expired lease": "test_a_frozen_group_is_evicted_after_its_lease_and_heals_when_it_resumes[host]",
     "a hang": "test_a_hung_replica_is_excluded_named_and_killed[backward-False]",
     "a preemption": "test_sigterm_leaves_at_a_boundary_without_a_lost_step",
@@ -27,9 +29,9 @@ MAIN_PATHS = {
     "the loss of etcd's data": "test_the_quorum_is_restored_in_a_wiped_etcd",
     "FSDP2": "test_a_group_that_was_killed_comes_back_with_another_number_of_ranks",
     "DiLoCo": "test_a_killed_member_costs_the_others_no_inner_step[2-2]",
-    "Lightning": f"{_PARITY}[with_lightning-shuffled_epochs_hold_each_sample_once-kill]",
+    "Lightning": f"{_PLANNED}[with_lightning-shuffled_epochs_hold_each_sample_once]",
     "Fabric": f"{_PARITY}[with_lightning-fabric_metrics_cover_all_replicas-kill]",
-    "Trainer": f"{_PARITY}[with_hugging_face-shuffled_epochs_hold_each_sample_once-kill]",
+    "Trainer": f"{_PLANNED}[with_hugging_face-shuffled_epochs_hold_each_sample_once]",
     "Accelerate": f"{_PARITY}[with_hugging_face-accelerate_accumulates_clips_and_steps_the_schedule-kill]",
 }
 

@@ -13,7 +13,12 @@ from tests.parity.catalog import situations
 
 SITUATIONS = [one for one in situations() if not one.refused]
 """ftkit refuses the others without the setting too."""
-SAMPLE = ("batch_norm_statistics", "sync_batch_norm", "accumulation_with_a_remainder_and_clipping")
+SAMPLE = (
+    "batch_norm_statistics",
+    "sync_batch_norm",
+    "accumulation_with_a_remainder_and_clipping",
+    "shuffled_epochs_hold_each_sample_once",
+)
 """The situations that `make check` runs."""
 RULES = {
     ("changes a gradient", r"only backward\(\) may change the gradients"): """
