@@ -20,6 +20,7 @@ from torch import nn
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
+from ftkit.core.rounds import Need, has_unsent, need_of
 from ftkit.data.samples.allocator import SampleAllocator
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
@@ -274,7 +275,7 @@ class DiLoCo:
     @property
     def _has_unsent(self) -> bool:
         """Whether the global parameters lack a step of this replica."""
-        return self._done > min(self._sent)
+        return has_unsent(self._done, self._sent)
 
     def _end(self) -> None:
         """Take part in rounds until all replicas have ended their loops, and all their steps are averaged."""
@@ -440,7 +441,7 @@ class DiLoCo:
                 return
             elif rounds.in_quorum and self._schedule.delay is None and not blocked:
                 self._round.scheduled = self._round.since >= self._due
-                self._round.asked_for = self._round.is_needless = False
+                self._round.need = Need.TRAINS
                 self._round.stream = self._allocator.fingerprint()
                 rounds.gather()
             elif rounds.in_quorum:
@@ -464,9 +465,10 @@ class DiLoCo:
         part = self._round
         delay = self._schedule.delay
         if not self._rounds.under_way:
-            part.asked_for = self._syncing > 0 or self._is_ending
-            part.scheduled = self._round.since >= self._due and not part.asked_for
-            part.is_needless = self._is_ending and not self._has_unsent
+            part.need = need_of(
+                self._done, self._sent, is_syncing=self._syncing > 0, is_ending=self._is_ending
+            )
+            part.scheduled = self._round.since >= self._due and not part.need.is_waiting
         self._taken = self._done
         part.weight = self._taken - self._sent[part.fragment]
         part.stream = self._allocator.fingerprint()

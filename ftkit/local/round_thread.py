@@ -272,7 +272,7 @@ class RoundThread:
             self._begin()
         try:
             self._round.meet(self._peers)
-            if self._round.is_needless_for_all:
+            if self._round.agreed_need.is_idle:
                 self._stage = RoundStage.RESTING
                 self.handover.tell(self.handover.dropped)
                 return

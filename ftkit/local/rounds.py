@@ -18,6 +18,7 @@ import xxhash
 
 from ftkit import migrations
 from ftkit.core.model import Version
+from ftkit.core.rounds import Need
 from ftkit.data.samples.allocator import Allocated, SampleAllocator
 from ftkit.data.samples.held import HeldProgress
 from ftkit.errors import FtkitError
@@ -112,12 +113,10 @@ class FragmentRound:
         """
         self.scheduled = False
         """Whether this synchronization is due according to `sync_every` on at least one replica."""
-        self.asked_for = False
-        """Whether all replicas have requested the round by calling `sync`, or by ending their loops."""
-        self.is_needless = False
-        """Whether this replica has ended its loop, and asks only in case its peers have updates left."""
-        self.is_needless_for_all = False
-        """Whether that was true of all replicas when they last met."""
+        self.need = Need.TRAINS
+        """Why this replica comes to the round."""
+        self.agreed_need = Need.TRAINS
+        """The highest need of all replicas when they last met."""
         self.stream: list[int] = [0, 0]
         """A fingerprint of this replica's data settings, taken when the synchronization began.
 
@@ -159,7 +158,7 @@ class FragmentRound:
 
         `version` is the resulting version of the global parameters.
         """
-        flags = self.scheduled, self.asked_for, self.sound
+        flags = self.scheduled, self.agreed_need.is_waiting, self.sound
         allocated = self._allocator.allocated
         return RoundOutcome(
             self.number, version, self._members, self.inner_steps, *flags, allocated, self._total > 0
@@ -210,15 +209,14 @@ class FragmentRound:
         mine = self._digest
         numbers = [
             self.scheduled,
-            -1 if self.is_needless else not self.asked_for,
+            self.need,
             mine if peers.members()[0] == peers.name else -1,
             *self.stream,
         ]
-        scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True, is_idle=self.is_needless)
+        scheduled, need, theirs, *stream = peers.agree(numbers, wait_long=True, is_idle=self.need.is_idle)
         peers.leave_if_sick(self._num_dropped, shares_data=self._deals)
         self.scheduled = bool(scheduled)
-        self.asked_for = not_all <= 0
-        self.is_needless_for_all = not_all < 0
+        self.agreed_need = Need(need)
         self._deals = self._allocator.agree(stream)
         if not peers.in_group([theirs != mine])[0]:
             self._differed = False

@@ -61,7 +61,10 @@ class Job:
         """The newest checkpoint, which all replica groups can read."""
         self.resumes = False
         """Whether a restarted replica loads the shared checkpoint."""
+        self.planned_replicas = 0
         self.process_class = Process
+        self.observer: Any = None
+        """What the ranks of `process_class` record for their own checks."""
         self.directory: Any = None
         """The `Directory` of a job with `checkpoint_dir`."""
         self.ailment: Any = None

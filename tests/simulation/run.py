@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import random
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -22,7 +22,7 @@ from tests.simulation.replica import Job, Replica
 from tests.simulation.saving import Directory, SavingProcess
 from tests.simulation.streams import SavingStreamingProcess, StreamingProcess
 from tests.simulation.tails import DeferringProcess, LongTailProcess
-from tests.simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
+from tests.simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S, Process
 from tests.simulation.world import Violation, World, tell
 from tests.simulation.wrong import DISAGREEMENTS, HARMLESS, MAX_RETRIES, SICKNESSES, Ailment, WrongProcess
 
@@ -75,6 +75,10 @@ class Schedule:
     """Whether joiners receive the optimizer's moments during their first step; see `streams.py`."""
     ailment: str = ""
     """What is wrong with a member or with some batches; see `wrong.py`."""
+    planned_replicas: int = 0
+    """The number of replicas whose batches each step trains on; see `planned.py`."""
+    process_class: type[Process] = Process
+    """The kind of script that the ranks run, unless another field selects one."""
     expect: str = ""
     """The scenario whose stricter checks apply, such as `outage`, `wipe`, `planned`, `hang` or `flap`."""
 
@@ -129,6 +133,7 @@ def run(
     job = Job(world, policy, TTL_S, member_class, schedule.num_ranks)
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
+    job.process_class, job.planned_replicas = schedule.process_class, schedule.planned_replicas
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
     if schedule.ailment:
         job.process_class, job.ailment, job.max_retries = WrongProcess, Ailment(schedule.ailment), MAX_RETRIES
@@ -165,6 +170,12 @@ def run(
     outcome.num_quorums, outcome.num_events = job.checks.num_quorums, world.num_events
     outcome.seconds, outcome.story, outcome.checks = world.now, world.story, job.checks
     return outcome
+
+
+def first_violation(schedules: Iterable[Schedule], watch: Callable[[Job], None] | None = None) -> str:
+    """Return the story of the first schedule that breaks an invariant, or ""."""
+    failed = next((one for one in schedules if run(one, watch=watch).violation), None)
+    return "" if failed is None else str(run(failed, keep_story=True, watch=watch))
 
 
 def _play(job: Job, schedule: Schedule) -> None:
