@@ -16,5 +16,5 @@ repos:
         name: mypy
         entry: .venv/bin/mypy
         language: system
-        files: ^(ftkit|transport|scripts/bench)/.*\.py$
+        files: ^(ftkit|transport|scripts)/.*\.py$
         pass_filenames: false

@@ -27,6 +27,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
 import msgspec
 from chaos_report import as_bars, as_text
 from chaos_run import play
@@ -34,7 +36,6 @@ from chaos_run import play
 from ftkit.cli.chaos import add_plan, as_lines, say
 from ftkit.config import Settings
 from ftkit.errors import ConfigError
-from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.demo.beside import compare_weights
 from ftkit.lab.faults.kinds import (
     ALL,
@@ -54,6 +55,7 @@ from ftkit.lab.faults.plan import plan
 from ftkit.lab.faults.servers import impossible
 from ftkit.lab.job import Setup
 from ftkit.lab.picture import LIGHT, FaultMark, as_svg
+from scripts.chaos_job import ChaosJob, trainer
 
 
 def arguments(argv: list[str] | None = None) -> argparse.Namespace:

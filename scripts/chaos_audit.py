@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from ftkit.checkpoint.storage import Storage
 from ftkit.core.goodput import PAUSE_FACTOR, PAUSE_S
-from ftkit.lab.chaos.job import NO_EFFECT
 from ftkit.lab.faults.kinds import SICK, TOTAL
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line
 from ftkit.telemetry.event_log import read
+from scripts.chaos_job import NO_EFFECT
 
 TOLERANCE = 0.1
 NEAR = 20

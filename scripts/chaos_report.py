@@ -6,11 +6,11 @@ from collections import Counter
 
 import msgspec
 
-from ftkit.lab.chaos.gauges import Growth
 from ftkit.lab.demo.beside import WeightComparison
 from ftkit.lab.faults.strikes import Strike
 from ftkit.lab.oracle import judge
 from ftkit.lab.oracle.judge import Judgement
+from scripts.chaos_gauges import Growth
 
 BLOCKS = " ▁▂▃▄▅▆▇█"
 COLUMNS = 72

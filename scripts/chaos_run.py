@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from chaos_report import ChaosReport
 
 from ftkit.cli.chaos import say
-from ftkit.lab.chaos.gauges import leaks
-from ftkit.lab.chaos.job import ChaosJob
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.oracle.judge import judge
-from ftkit.lab.oracle.survivors import longest_pauses, pauses, unasked_exits
+from ftkit.lab.oracle.survivors import pauses, unasked_exits
+from scripts.chaos_gauges import leaks, longest_pauses
+from scripts.chaos_job import ChaosJob
 
 END_S = 120.0
 """How many seconds the job gets to recover after the last fault, beyond the `timeout` that ends a hang."""

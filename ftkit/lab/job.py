@@ -170,8 +170,6 @@ class Setup:
     min_replicas: int = 1
     max_restarts: int = -1
     restart_delay_s: float = 0.2
-    standby: bool = False
-    """Whether each launcher keeps a pre-started process per rank, to replace a failed rank quickly."""
     lease_ttl: int = 2
     timeout: float = 20.0
     settings: Mapping[str, object] = field(default_factory=dict)
@@ -251,7 +249,6 @@ class LocalJob(Closing):
             *("--job", JOB, "--etcd", ",".join(etcd), "--min-replicas", setup.min_replicas),
             *("--max-restarts", setup.max_restarts, "--restart-delay", setup.restart_delay_s),
             *("--max-restart-delay", max(1.0, setup.restart_delay_s), "--grace", END_S / 2),
-            *(["--standby"] if setup.standby else []),
             *("--log-dir", self.logs, "--"),
             *([*injector, "--journal", self._faults] if setup.takes_orders else []),
             *setup.script,

@@ -16,13 +16,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.lab.chaos.job import ChaosJob
 from ftkit.lab.demo.beside import train_in_step
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.history import History
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup, find_script
 from scripts.bench.figures import Progress, Row, chosen, median
 from scripts.bench.harness import OVER_SOCKETS, scratch
+from scripts.chaos_job import ChaosJob
 
 CONTEXT = 64
 BATCH = 2

@@ -20,8 +20,8 @@ from ftkit.etcd.client import Etcd, EtcdSettings, Put
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.etcd.ports import free_ports, is_free
-from ftkit.lab.chaos.job import trainer
 from ftkit.lab.faults.proxy import Proxy, Weather
+from scripts.chaos_job import trainer
 from tests.cli.conftest import start
 from tests.conftest import wait_until
 from tests.etcd.conftest import ctl, require_user

@@ -7,9 +7,9 @@ import threading
 
 import msgspec
 
-from ftkit.lab.chaos.gauges import Gauges, Growth, leaks, read
 from ftkit.lab.journal import Line
-from ftkit.lab.oracle.survivors import Pause, longest_pauses
+from ftkit.lab.oracle.survivors import Pause
+from scripts.chaos_gauges import Gauges, Growth, leaks, longest_pauses, read
 
 
 def pause(replica: str, since: float, until: float) -> Pause:

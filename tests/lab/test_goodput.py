@@ -8,10 +8,10 @@ from statistics import fmean
 
 import pytest
 
-from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.strikes import run_faults
 from ftkit.lab.job import Setup
+from scripts.chaos_job import ChaosJob, trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(400)]
 

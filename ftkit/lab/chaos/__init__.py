@@ -1,1 +1,1 @@
-"""Inject random faults from a seed into a private job or into a job that is already running."""
+"""Inject random faults from a seed into a job that is already running."""

@@ -6,9 +6,7 @@ These are pure functions of the history. Clocks of different hosts are never com
 from __future__ import annotations
 
 import itertools
-from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence
 
 import msgspec
 
@@ -185,23 +183,3 @@ def waits_bounded(history: History, max_pause_s: float | None) -> Outcome:
         longest = max(found, key=lambda pause: pause.seconds)
         what += f", the longest {longest.seconds:.2f} s ({longest.line.where})"
     return check.outcome(len(found), what, "no process committed twice")
-
-
-def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]) -> list[float]:
-    """Return how long each fault stalled the replicas that it did not target.
-
-    `strikes` lists the faults as (time, targeted replica), sorted by time. The result holds the longest pause
-    that each fault caused.
-
-    A pause is attributed to the first fault that occurred during it. If no fault occurred during a pause, the
-    pause is attributed to the most recent fault before it.
-    """
-    longest = [0.0] * len(strikes)
-    times = [at for at, _ in strikes]
-    for pause in pauses:
-        cause = bisect_left(times, pause.since)
-        if cause == len(times) or times[cause] > pause.until:
-            cause -= 1
-        if cause >= 0 and pause.replica != strikes[cause][1]:
-            longest[cause] = max(longest[cause], pause.seconds)
-    return longest

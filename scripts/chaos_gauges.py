@@ -1,15 +1,18 @@
-"""Detect leaks in a long run: file descriptors, threads and memory of processes, and etcd's size.
+"""Measure what a chaos run costs: the pause after each fault, and leaks in its processes and in etcd.
 
-Only the growth of the readings is checked. A process that has exited has no reading.
+For leaks, only the growth of the readings is checked. A process that has exited has no reading.
 """
 
 from __future__ import annotations
 
 import contextlib
+from bisect import bisect_left
 from collections.abc import Sequence
 
 import msgspec
 import psutil
+
+from ftkit.lab.oracle.survivors import Pause
 
 
 class Growth(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,3 +98,23 @@ def read(pid: int) -> dict[str, int]:
             "rss_kib": process.memory_info().rss >> 10,
         }
     return {}
+
+
+def longest_pauses(pauses: Sequence[Pause], strikes: Sequence[tuple[float, str]]) -> list[float]:
+    """Return how long each fault stalled the replicas that it did not target.
+
+    `strikes` lists the faults as (time, targeted replica), sorted by time. The result holds the longest pause
+    that each fault caused.
+
+    A pause is attributed to the first fault that occurred during it. If no fault occurred during a pause, the
+    pause is attributed to the most recent fault before it.
+    """
+    longest = [0.0] * len(strikes)
+    times = [at for at, _ in strikes]
+    for pause in pauses:
+        cause = bisect_left(times, pause.since)
+        if cause == len(times) or times[cause] > pause.until:
+            cause -= 1
+        if cause >= 0 and pause.replica != strikes[cause][1]:
+            longest[cause] = max(longest[cause], pause.seconds)
+    return longest

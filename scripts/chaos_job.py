@@ -11,7 +11,6 @@ import time
 from functools import partial
 from pathlib import Path
 
-from ftkit.lab.chaos.gauges import Gauges
 from ftkit.lab.faults.kinds import PARTITIONS, TABLE, TOTAL
 from ftkit.lab.faults.netns import Machines
 from ftkit.lab.faults.plan import Fault, may_strike
@@ -20,6 +19,7 @@ from ftkit.lab.faults.strikes import NoEffect, Undo, confirm
 from ftkit.lab.job import LocalJob, Setup, find_script
 from ftkit.lab.journal import Line
 from ftkit.lab.processes import Victim, is_trainer, keepers_of
+from scripts.chaos_gauges import Gauges
 
 ETCD = "etcd"
 """The name that is used as a fault's target if the fault hits etcd or all replica groups.
