@@ -16,6 +16,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from ftkit.core.durations import duration
 from ftkit.core.model import Version
 
 CAUSES = {
@@ -305,15 +306,9 @@ def describe(goodput: Goodput) -> str:
     """Describe the goodput in one line, with the largest cause of time lost first."""
     total_s = goodput.productive_s + sum(goodput.lost_s.values()) + goodput.idle_s
     losses = sorted(((s, CAUSES[cause]) for cause, s in goodput.lost_s.items() if s >= 0.05), reverse=True)
-    text = f"goodput {100 * goodput.ratio:.1f} % of {_duration(total_s)}"
+    text = f"goodput {100 * goodput.ratio:.1f} % of {duration(total_s)}"
     if goodput.trained_share is not None:
         text += f"; the steps trained {100 * goodput.trained_share:.1f} % of their planned batches"
     if losses:
-        text += "; lost to " + ", ".join(f"{name} {_duration(seconds)}" for seconds, name in losses)
-    return text + (f"; no step for {_duration(goodput.idle_s)}" if goodput.idle_s else "")
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 600:
-        return f"{seconds:.1f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+        text += "; lost to " + ", ".join(f"{name} {duration(seconds)}" for seconds, name in losses)
+    return text + (f"; no step for {duration(goodput.idle_s)}" if goodput.idle_s else "")

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import msgspec
 
+from ftkit.core.durations import duration
 from ftkit.core.exits import Kind
 from ftkit.core.model import Departed
 from ftkit.dashboard.job import JobView
 from ftkit.dashboard.status import CheckpointSummary, MemberStatus, Report
-from ftkit.dashboard.text import duration
 from ftkit.dashboard.timeline import QuorumSpan
 
 NUM_FORMER = 50

@@ -11,10 +11,11 @@ from string import Template
 
 import msgspec
 
+from ftkit.core.durations import duration
 from ftkit.core.goodput import describe
 from ftkit.dashboard.account import Account, NoteEntry
 from ftkit.dashboard.chart import chart
-from ftkit.dashboard.text import count, duration, fault_table, known, local_time, table
+from ftkit.dashboard.text import count, fault_table, known, local_time, table
 from ftkit.dashboard.timeline import logged_moments
 from ftkit.telemetry.event_log import Event
 from ftkit.telemetry.logs import plain

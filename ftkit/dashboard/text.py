@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from ftkit.core.durations import duration
 from ftkit.core.goodput import describe
 from ftkit.dashboard.account import FaultEntry
 from ftkit.dashboard.status import CheckpointSummary, MemberStatus, Report, Summary, remark
@@ -12,17 +13,6 @@ from ftkit.telemetry.logs import plain
 
 TEXT = 400
 """The maximum number of characters displayed per string. Some messages list thousands of members."""
-
-
-def duration(seconds: float) -> str:
-    """Format a duration, for example as 0.4 s, 12 s, 3m 20s, 2h 5m or 4d 1h."""
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    whole = int(seconds)
-    for unit, smaller, size, small in (("d", "h", 86400, 3600), ("h", "m", 3600, 60), ("m", "s", 60, 1)):
-        if whole >= size:
-            return f"{whole // size}{unit} {whole % size // small}{smaller}"
-    return f"{whole} s"
 
 
 def local_time(when: float | None, form: str = "%Y-%m-%d %H:%M:%S") -> str:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from ftkit.core.durations import duration
 from ftkit.core.events import SPARE
 from ftkit.core.exits import Kind
 from ftkit.core.goodput import Totals, describe
@@ -225,7 +226,7 @@ class StatusTracker:
         group.reported.clear()
         group.blocked = None
         self._saving.has_trained = True
-        lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
+        lines = [f"{name}: training{again} at {group.unit} {step}, after {duration(now - group.out_since)}"]
         if lost:  # After the other line, this one would read like a second failure.
             why = f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
             lines.insert(0, why)
@@ -354,9 +355,3 @@ def _kind(why: str) -> str:
     For example, two messages that differ only in a duration are equal afterwards, and only one is printed.
     """
     return re.sub(r"[\d.]+", "", why)
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    return f"{seconds:.0f} s" if seconds < 600 else f"{seconds / 60:.0f} min"

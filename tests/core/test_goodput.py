@@ -160,5 +160,5 @@ def test_only_the_totals_of_the_earlier_training_are_replaced():
 def test_the_description_names_the_largest_loss_first():
     totals = Totals(productive_s=6000, lost_s={"failures": 20, "quorum": 1900, "joins": 0.001})
     assert describe(totals.goodput(idle_s=80)) == (
-        "goodput 75.0 % of 2.2 h; lost to waiting for a quorum 32 min, failures 20.0 s; no step for 80.0 s"
+        "goodput 75.0 % of 2h 13m; lost to waiting for a quorum 31m 40s, failures 20 s; no step for 1m 20s"
     )

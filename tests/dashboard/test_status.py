@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ftkit.core.durations import duration
 from ftkit.core.goodput import Totals
 from ftkit.core.model import (
     Abort,
@@ -23,7 +24,7 @@ from ftkit.core.model import (
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.dashboard.job import JobView, parse
 from ftkit.dashboard.status import Dater, Report, report
-from ftkit.dashboard.text import duration, render, size, table
+from ftkit.dashboard.text import render, size, table
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 
 

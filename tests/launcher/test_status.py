@@ -50,7 +50,7 @@ def test_the_summary_has_the_latest_goodput_that_any_group_reported() -> None:
     status.receive(Exiting("a", 90, totals=Totals(productive_s=90, lost_s={"joins": 10}, time=100.0)), 100.0)
     status.receive(Exiting("b", 50, totals=Totals(productive_s=50, time=50.0)), 101.0)  # It was suspended.
     status.receive(Exiting("c", 0), 102.0)
-    assert status.goodput() == ["goodput 90.0 % of 100.0 s; lost to joins 10.0 s"]
+    assert status.goodput() == ["goodput 90.0 % of 1m 40s; lost to joins 10 s"]
 
 
 def test_local_training_is_reported_in_rounds() -> None:
