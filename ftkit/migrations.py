@@ -14,10 +14,12 @@ its version is 0.
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from ftkit.core.exits import Failure, Kind, kind_of_exception
+from ftkit.core.place import Place, StreamPosition
 from ftkit.errors import CheckpointTooNew
 
 State = dict[str, Any]
@@ -84,6 +86,38 @@ def assumed_start(now: State, start: State) -> State:
 
 
 LOCAL_TRAINING = Format("the state of LocalSGD or DiLoCo", (lambda state: {"schedules": {}} | state,))
+
+# -- positions in the data -----------------------------------------------------------------------------
+
+_ADDED_TO_BATCHES = {
+    "lag": 0, "skipped": 0, "counters": "{}", "moved": [], "shares": [], "is_common": False,
+    "next_batch": None, "fingerprint": None, "lanes": None,
+}
+
+
+def _complete_batches(state: State, world_size: Callable[[], int]) -> State:
+    """Add the entries that a loader's position has lacked, among them the number of its loop's draws."""
+    if "batches" in state and "index" not in state:
+        state["index"] = -(
+            -state["batches"]["position"] // (state["begun"].get("world_size") or world_size())
+        )
+    return _ADDED_TO_BATCHES | state
+
+
+def place_after_reads(state: State, world_size: int, *, is_shared: bool) -> Place:
+    """Return the place of a loader whose release counted the batches that each replica had read."""
+    read = int(state.get("read", 0)) * (world_size if "length" in state and is_shared else 1)
+    return Place(int(state.get("epoch", 0)), StreamPosition(read), index=-(-read // world_size))
+
+
+def hash_of_words(batch: object) -> int:
+    """Return the hash of a batch that releases up to 0.6.0 stored. It ignores the values' signs and order."""
+    words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(batch)))
+    return 1 + zlib.crc32(ascii(sorted(words)).encode())
+
+
+BATCHES = Format("the position of a loader", (_complete_batches,))
+SAMPLES = Format("the position of an ftkit.DataLoader")
 
 # -- prepared objects and the frameworks ---------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from ftkit.data.sources.indexed import IndexedEpoch
 from ftkit.data.sources.sharding import has_indices
 from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.migrations import BATCHES
 from ftkit.runtime.activity.timer import Use
 
 logger = logging.getLogger(__name__)
@@ -419,8 +420,8 @@ class Batches(LoaderProxy):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data position after the last committed step, and the RNG states used for shuffling."""
-        planned = self._planner.state_dict()
-        return {**self._epochs.state_dict(), **planned, "loop": max(self._loop or 0, self._next_loop)}
+        loop = max(self._loop or 0, self._next_loop)
+        return BATCHES.stamp({**self._epochs.state_dict(), **self._planner.state_dict(), "loop": loop})
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""

@@ -34,6 +34,7 @@ from ftkit.data.sources.streaming_libraries import library_of, undivide
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, loops_of, state_of
+from ftkit.migrations import BATCHES, place_after_reads
 from ftkit.runtime.checks.library_check import check_split_by_node
 from ftkit.runtime.feature import Feature, Poll
 
@@ -566,6 +567,7 @@ class Epochs(Feature):
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""
+        state = BATCHES.read(state, self._world_size)
         self._positions.load(state)
         if "batches" not in state:
             self.move_to(self._released_place(state))
@@ -573,10 +575,7 @@ class Epochs(Feature):
             state = self._shares.load(state, self.state_dict)
             self._follow_verdict()
             within = msgspec.convert(state["batches"], StreamPosition)
-            index = state.get(
-                "index", -(-within.position // (state["begun"].get("world_size") or self._world_size()))
-            )
-            self.move_to(Place(state["epoch"], within, state.get("lag", 0), index, state.get("skipped", 0)))
+            self.move_to(Place(state["epoch"], within, state["lag"], state["index"], state["skipped"]))
             self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
             self._begun[state["epoch"]] = dict(state["begun"] or self._begun.get(state["epoch"], {}))
             if (
@@ -594,37 +593,30 @@ class Epochs(Feature):
             ):
                 self._open.clear()
             self.source.load_state_dict(state["order"])
-            counters = state.get("counters", "{}")
-            if self._counters.adopt(state["epoch"], counters, has_begun=bool(state["begun"])):
+            if self._counters.adopt(state["epoch"], state["counters"], has_begun=bool(state["begun"])):
                 self._open.clear()
         is_resume = state_of(self._manager).edits is not None
-        self._check.load(state.get("next_batch"), is_resume=is_resume)
-        self._order_check.load(state.get("fingerprint"), has_begun=self._ledger.place.within.position > 0)
+        self._check.load(state["next_batch"], is_resume=is_resume)
+        self._order_check.load(state["fingerprint"], has_begun=self._ledger.place.within.position > 0)
         if is_resume or not self._runtime.in_state_callback():
             self._resumed_at = self._ledger.place
         is_revised = self.lanes is not None and self.lanes.revision > 0
-        if self._ledger.place.within.position and bool(self.lanes) != bool(state.get("lanes") or is_revised):
+        if self._ledger.place.within.position and bool(self.lanes) != bool(state["lanes"] or is_revised):
             raise JobMismatch(
                 f"the loader {self._name!r} cannot begin or cease to use ftkit.Lanes in the middle of an "
                 "epoch; finish the epoch with the original loader, or give ftkit.Lanes a `revision`"
             )
         if self.lanes:
-            self.lanes.load(state.get("lanes") or "{}", is_resume=is_resume)
+            self.lanes.load(state["lanes"] or "{}", is_resume=is_resume)
         self._received = self.source, self.source.state_dict()
 
     def _released_place(self, state: Any) -> Place:
-        """Read the position in the data from a checkpoint of an older ftkit release.
-
-        Those releases counted samples, or batches per replica. This release counts the batches of all ranks.
-        """
-        if "position" in state:
-            if not isinstance(self.source, IndexedSource):
-                raise JobMismatch(
-                    f"the checkpoint stores the position of the loader {self._name!r} as a sample index, but "
-                    "that loader cannot be read by index; resume with the original map-style dataset"
-                )
-            return Place(self.source.resume_released(state, self._name))
-        read = int(state.get("read", 0))
-        if "length" in state and self.source.is_shared:  # each replica had read so many batches
-            read *= self._world_size()
-        return Place(int(state.get("epoch", 0)), StreamPosition(read), index=-(-read // self._world_size()))
+        """Read the position of a release that counted samples, or the batches of each replica."""
+        if "position" not in state:
+            return place_after_reads(state, self._world_size(), is_shared=self.source.is_shared)
+        if not isinstance(self.source, IndexedSource):
+            raise JobMismatch(
+                f"the checkpoint stores the position of the loader {self._name!r} as a sample index, but "
+                "that loader cannot be read by index; resume with the original map-style dataset"
+            )
+        return Place(self.source.resume_released(state, self._name))

@@ -127,7 +127,7 @@ class OwnPositions:
         """Adopt the findings of a peer or a checkpoint. Older releases have stored none."""
         self._is_known = "positioned" in state
         self.found = sorted({*self.found, *state.get("positioned", ())})
-        self._saved = state.get("moved", [])
+        self._saved = state["moved"]
 
     @contextmanager
     def opening(self) -> Iterator[None]:

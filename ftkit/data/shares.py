@@ -100,8 +100,8 @@ class Shares:
     def load(self, state: dict[str, Any], own: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Return a received state as this rank must load it. `own` returns this rank's present state."""
         division = self._division
-        states = state.get("shares", [])
-        division.adopt(is_common=bool(state.get("is_common")), has_shares=bool(states))
+        states = state["shares"]
+        division.adopt(is_common=state["is_common"], has_shares=bool(states))
         if not (states or division.has_shares):
             return state
         state = {**state, "next_batch": None}

@@ -6,7 +6,6 @@ known to be the same in every process. Otherwise it may just be random, and the 
 
 from __future__ import annotations
 
-import re
 import zlib
 from contextlib import suppress
 
@@ -16,6 +15,7 @@ from ftkit.data.discovery.fingerprints import sampled_fields
 from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
+from ftkit.migrations import hash_of_words
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
@@ -40,12 +40,6 @@ def hash_of(batch: object) -> int:
     return 1 + found
 
 
-def _hash_of_words(batch: object) -> int:
-    """Return the hash that releases up to 0.6.0 have stored. It ignores signs and the order of the values."""
-    words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(batch)))
-    return 1 + zlib.crc32(ascii(sorted(words)).encode())
-
-
 class _Mark(msgspec.Struct, frozen=True):
     position: int
     hash: int
@@ -55,7 +49,7 @@ class _Mark(msgspec.Struct, frozen=True):
     """Whether several replicas have read the same first batch."""
     is_resumed: bool = False
     has_values: bool = False
-    """Whether `hash` comes from `hash_of`, and not from `_hash_of_words`."""
+    """Whether `hash` comes from `hash_of`, and not from `hash_of_words`."""
 
 
 class StreamCheck:
@@ -76,7 +70,7 @@ class StreamCheck:
         return msgspec.json.encode(mark).decode()
 
     def load(self, saved: str | None, *, is_resume: bool) -> None:
-        """Take a result of `save`. Older releases have stored none."""
+        """Take a result of `save`, or None."""
         mark = msgspec.json.decode(saved or "null", type=_Mark | None)
         self._received = mark and msgspec.structs.replace(mark, is_resumed=is_resume or mark.is_resumed)
 
@@ -96,7 +90,7 @@ class StreamCheck:
             return
         self._received = msgspec.structs.replace(mark, is_resumed=False)
         total = epoch.length(mark.position + 1)
-        hashed = hash_of if mark.has_values else _hash_of_words
+        hashed = hash_of if mark.has_values else hash_of_words
         if (total is None or total > mark.position) and hashed(epoch.get(mark.position, 1)) == mark.hash:
             return
         is_certain = is_strict and mark.is_reproducible

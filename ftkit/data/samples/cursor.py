@@ -21,6 +21,7 @@ from ftkit.data.samples.taken import Taken, check_group_rank, least_of, spans_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, loops_of, state_of
+from ftkit.migrations import SAMPLES
 from ftkit.runtime.feature import Numbers, Poll
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -511,17 +512,16 @@ class Cursor(Feed):
 
     def _state_with_loop(self) -> dict[str, object]:
         place = self.ledger.place
-        return self.stream.state_dict(self.place, self.batch_size) | {
-            "loop": place.loop,
-            "index": place.index,
-        }
+        state = self.stream.state_dict(self.place, self.batch_size)
+        return SAMPLES.stamp(state | {"loop": place.loop, "index": place.index})
 
     def load_state_dict(self, state: Any) -> None:
         """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
+        state = SAMPLES.read(state) if isinstance(state, dict) else state
         within = self.stream.place_of(state, self.name, state_of(self._manager).edits)
         if isinstance(state.get("batch_size"), tuple | list):
             state = state | dict(zip(("batch_size", "loop", "index"), state["batch_size"], strict=True))
-        # Older releases did not count the draws.
+        # The result of `state_dict` does not count the draws.
         loop, offset = (
             (0, within.position) if self.stream.total else divmod(within.position, self.stream.length)
         )
