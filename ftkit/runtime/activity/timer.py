@@ -93,22 +93,12 @@ class StepTimer:
         Autograd's threads may call this method too. That is safe because the training thread is blocked while
         they run.
         """
-        before = self._use
-        if before > _COMPUTE or self._ignores_waits:
-            return None
-        now = monotonic()
-        self._spent[before] += now - self.since
-        self._use = _WAIT
-        self.since = now
-        return before
+        return None if self._use > _COMPUTE or self._ignores_waits else self.switch(_WAIT)
 
     def end_wait(self, before: int | None) -> None:
         """Stop counting time as waiting. `before` is the result of `begin_wait`."""
         if before is not None and self._use == _WAIT:
-            now = monotonic()
-            self._spent[_WAIT] += now - self.since
-            self._use = before
-            self.since = now
+            self.switch(before)
 
     @contextmanager
     def spend(self, use: Use) -> Iterator[None]:
@@ -135,13 +125,12 @@ class StepTimer:
         If the data loader cannot be measured directly, such intervals count as data loading.
         """
         if self._use == _COMPUTE:
-            self._gap_from = self._spent[_COMPUTE] + (monotonic() - self.since)
+            self._gap_from = self._compute_s()
 
     def close_gap(self) -> None:
         """End the interval that `open_gap` has started, because the script now has its batch."""
         if self._gap_from is not None:
-            running_s = monotonic() - self.since if self._use == _COMPUTE else 0.0
-            self._gaps_s += self._spent[_COMPUTE] + running_s - self._gap_from
+            self._gaps_s += self._compute_s() - self._gap_from
             self._gap_from = None
 
     def own(self) -> tuple[float, float]:
