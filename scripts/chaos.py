@@ -52,9 +52,9 @@ from ftkit.lab.faults.kinds import (
 )
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
-from ftkit.lab.faults.servers import impossible
 from ftkit.lab.job import Setup
 from ftkit.lab.picture import LIGHT, FaultMark, as_svg
+from scripts.chaos_etcd import impossible
 from scripts.chaos_job import ChaosJob, trainer
 
 
@@ -188,12 +188,15 @@ def main(argv: list[str] | None = None) -> int:
             "rehearse": bool({*STAGES} & {*kinds}) or not args.default_settings or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
         },
-        etcd_servers=args.etcd_servers,
-        etcd_auth=args.etcd_auth,
         # glibc otherwise raises this threshold and keeps freed tensors, which would look like a leak.
         wrap=("env", f"MALLOC_MMAP_THRESHOLD_={128 * 1024}"),
     )
-    job = ChaosJob(setup, machines=bool(set(kinds) & set(PARTITIONS)))
+    job = ChaosJob(
+        setup,
+        machines=bool(set(kinds) & set(PARTITIONS)),
+        etcd_servers=args.etcd_servers,
+        etcd_auth=args.etcd_auth,
+    )
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the job gracefully on SIGTERM.
     report = play(
         job,

@@ -16,9 +16,10 @@ from ftkit.lab.faults.netns import Machines
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.proxy import Proxy
 from ftkit.lab.faults.strikes import NoEffect, Undo, confirm
-from ftkit.lab.job import LocalJob, Setup, find_script
+from ftkit.lab.job import JOB, LocalJob, Setup, find_script
 from ftkit.lab.journal import Line
 from ftkit.lab.processes import Victim, is_trainer, keepers_of
+from scripts.chaos_etcd import ChaosServers
 from scripts.chaos_gauges import Gauges
 
 ETCD = "etcd"
@@ -53,14 +54,24 @@ def trainer(
 class ChaosJob(LocalJob):
     """A local job that supports every kind of fault."""
 
-    def __init__(self, setup: Setup, *, machines: bool = False, **link: float) -> None:
+    etcd: ChaosServers
+
+    def __init__(
+        self,
+        setup: Setup,
+        *,
+        machines: bool = False,
+        etcd_servers: int = 1,
+        etcd_auth: bool = False,
+        **link: float,
+    ) -> None:
         """Prepare the job without starting it.
 
         If `machines` is True, each group runs on a simulated host, which is a network namespace.
         `netns.missing` tells whether that is possible here. `link` holds the bandwidth and latency arguments
         of `Machines`.
         """
-        super().__init__(setup)
+        super().__init__(setup, ChaosServers(setup.folder / "etcd", JOB, num=etcd_servers, auth=etcd_auth))
         self.gauges = Gauges()
         self._machines = Machines((ETCD, *self.names), ["net"], **link) if machines else None
         self._token = secrets.token_hex(32)
@@ -92,12 +103,13 @@ class ChaosJob(LocalJob):
 
     def start_again(self, name: str) -> None:
         """Start or restart a replica group, and connect it to etcd through the group's own proxy."""
+        user = self.etcd.user or None
         if self._machines is None:
-            self.launch(name, self._ways[name].urls)
+            self.launch(name, self._ways[name].urls, etcd_user=user)
         else:
             address = self._machines.address(name)
             wrap = self._machines.command(name)
-            settings = {"bind": address, "advertise": address, "token": self._token}
+            settings = {"bind": address, "advertise": address, "token": self._token, "etcd_user": user}
             self.launch(name, self._ways[name].urls, wrap=wrap, **settings)
 
     def look(self) -> list[Line]:

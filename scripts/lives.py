@@ -66,9 +66,8 @@ def live_once(job: Job, rng: random.Random, *, lose_etcd: bool) -> str:
     for name in killed:
         job.kill(name, rng.choice(("kill", "lose-machine")))
     if lose_etcd:
-        come_back = job.etcd.strike("etcd-wipe", 0.0)
-        assert come_back is not None, "an outage lasts until the servers are started"
-        come_back()
+        job.etcd.wipe()
+        job.etcd.start()
     for name in frozen:
         job.lasting.add(rng.uniform(0.0, 8.0), name, thaw[name])
     for name in killed:

@@ -178,8 +178,6 @@ class Setup:
     """A command prefix for each launcher, such as `env NAME=value`."""
     shares_gpu: bool = False
     """Whether groups of one rank each train on the same GPU."""
-    etcd_servers: int = 1
-    etcd_auth: bool = False
     look_s: float = LOOK_S
     """How many seconds `LocalJob.wait` sleeps before it reads the trainers' logs again.
 
@@ -194,7 +192,7 @@ class LocalJob(Closing):
     it would on a separate host.
     """
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, etcd: Servers | None = None) -> None:
         """Prepare the job without starting anything. The folder must not be shared with another run."""
         self.setup = setup
         self.names = tuple(f"trainer-{i}" for i in range(setup.groups))
@@ -215,7 +213,7 @@ class LocalJob(Closing):
 
         Violations of ftkit's guarantees are not recorded here; the history checker finds those.
         """
-        self.etcd = Servers(setup.folder / "etcd", JOB, num=setup.etcd_servers, auth=setup.etcd_auth)
+        self.etcd = etcd or Servers(setup.folder / "etcd")
         self._tail = Tail(self.journal)
         self._faults = self.journal / "chaos.jsonl"
         self.launches: dict[str, Launch] = {}
@@ -256,7 +254,6 @@ class LocalJob(Closing):
         self._num_launched += 1
         log = self.logs / f"launch-{name}.{self._num_launched}.log"
         settings = {"lease_ttl": setup.lease_ttl, "timeout": setup.timeout, **setup.settings, **settings}
-        settings["etcd_user"] = self.etcd.user or None
         variables = as_another_host(name) if setup.shares_gpu else {}
         self.launches[name] = Launch(
             words, log=log, settings=settings, wrap=(*wrap, *setup.wrap), variables=variables

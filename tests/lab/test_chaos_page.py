@@ -17,8 +17,8 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import JobKeys
 from ftkit.keeper.processes import is_ending, is_suspended
 from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, SICK, TABLE
-from ftkit.lab.faults.servers import etcdctl_path
 from ftkit.lab.fixtures import LEASES, LaunchedJob
+from scripts.chaos_etcd import etcdctl_path
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs/chaos.md").read_text(encoding="utf-8")
 TESTS, REVOKE = re.findall(r"^```python\n(.*?)^```", PAGE, flags=re.S | re.M)

@@ -12,9 +12,9 @@ import pytest
 
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.lab.faults.servers import Servers, impossible
 from ftkit.lab.faults.strikes import NoEffect
 from ftkit.launcher.guardian import kill, processes
+from scripts.chaos_etcd import ChaosServers, impossible
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
@@ -24,7 +24,7 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
         time.sleep(0.05)
 
 
-def leader(servers: Servers) -> int:
+def leader(servers: ChaosServers) -> int:
     """Return the index of the leader that at least two servers agree on, or -1 if there is none."""
     with servers.client() as client:
         statuses = client.status()
@@ -34,8 +34,8 @@ def leader(servers: Servers) -> int:
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
-    servers = Servers(tmp_path_factory.mktemp("three"), "j", num=3, auth=True)
+def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChaosServers]:
+    servers = ChaosServers(tmp_path_factory.mktemp("three"), "j", num=3, auth=True)
     try:
         servers.start()
         yield servers
@@ -44,7 +44,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
 
 
 @pytest.mark.long
-def test_the_leader_of_three_is_lost_and_the_others_elect_another(three: Servers) -> None:
+def test_the_leader_of_three_is_lost_and_the_others_elect_another(three: ChaosServers) -> None:
     wait_until(lambda: leader(three) >= 0, "a leader")
     first = leader(three)
     undo = three.strike("etcd-lose-leader", 0.5)
@@ -57,7 +57,7 @@ def test_the_leader_of_three_is_lost_and_the_others_elect_another(three: Servers
 
 
 @pytest.mark.long
-def test_without_a_majority_nothing_is_written(three: Servers) -> None:
+def test_without_a_majority_nothing_is_written(three: ChaosServers) -> None:
     undo = three.strike("etcd-lose-majority", 0.5)
     assert undo is not None
     assert sum(s.process is None for s in three.servers) == 2
@@ -70,7 +70,7 @@ def test_without_a_majority_nothing_is_written(three: Servers) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_replaces_an_invalidated_token(three: Servers) -> None:
+def test_a_client_replaces_an_invalidated_token(three: ChaosServers) -> None:
     with Etcd(EtcdSettings(endpoints=three.urls)) as stranger, pytest.raises(EtcdAuthError):
         stranger.get("/ftkit/j/x")
     with three.client() as client:
@@ -83,7 +83,7 @@ def test_a_client_replaces_an_invalidated_token(three: Servers) -> None:
 
 @pytest.mark.slow
 def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) -> None:
-    servers = Servers(tmp_path, "j")
+    servers = ChaosServers(tmp_path, "j")
     try:
         servers.start()
         with servers.client() as client:
@@ -108,7 +108,7 @@ def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) 
 @pytest.mark.slow
 def test_the_database_is_filled_even_if_etcd_updates_its_size_late(tmp_path: Path) -> None:
     """etcd updates its size only at a backend commit, and accepts all writes until the next one."""
-    servers = Servers(tmp_path, "j")
+    servers = ChaosServers(tmp_path, "j")
     servers.servers[0].extra += ("--backend-batch-interval=1s", "--backend-batch-limit=1000000")
     try:
         servers.start()
@@ -123,7 +123,7 @@ def test_the_database_is_filled_even_if_etcd_updates_its_size_late(tmp_path: Pat
 def test_a_fault_against_an_etcd_that_does_not_run_is_not_reported_as_injected(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    servers = Servers(tmp_path, "j")
+    servers = ChaosServers(tmp_path, "j")
     monkeypatch.setattr(servers, "client", lambda: Etcd(EtcdSettings(endpoints=servers.urls, timeout_s=0.1)))
     with pytest.raises(NoEffect, match=kind):
         servers.strike(kind, 0.0, "a")
@@ -135,13 +135,13 @@ def test_an_unsupported_fault_is_rejected_with_a_reason() -> None:
     assert "users" in impossible("etcd-wipe", num=1, auth=True)
     assert impossible("etcd-lose-one", num=3, auth=False) == impossible("etcd-kill", num=1, auth=True) == ""
     with pytest.raises(ConfigError, match="must be 1 or 3"):
-        Servers(Path(), "j", num=2)
+        ChaosServers(Path(), "j", num=2)
 
 
 KILLED = """
 import os, pathlib, signal, sys
 from ftkit.lab.faults.servers import Servers
-Servers(pathlib.Path(sys.argv[1]), "j").start()
+Servers(pathlib.Path(sys.argv[1])).start()
 os.kill(os.getpid(), signal.SIGKILL)
 """
 

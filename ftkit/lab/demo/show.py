@@ -96,9 +96,8 @@ class ShownJob(LocalJob):
         self._display.note("killing all groups and deleting etcd's data", self.all_killed_at)
         for victim in [self.victim(name) for name in self.names]:
             victim.strike("lose-machine", may_be_dead=True)
-        restart = self.etcd.strike("etcd-wipe", 0.0)
-        assert restart is not None, "an outage lasts until the servers are started"
-        restart()
+        self.etcd.wipe()
+        self.etcd.start()
         self.look()
         self.gather(PATIENCE_S)
 
