@@ -9,8 +9,6 @@ import importlib
 import os
 from typing import TYPE_CHECKING
 
-from ftkit.compat.modules import install as _install_old_modules
-
 if TYPE_CHECKING:
     from ftkit.algorithms.amp import GradScaler
     from ftkit.algorithms.clip import clip_grad_norm_
@@ -88,8 +86,6 @@ __all__ = [
     "prepare",
     "replicate",
 ]
-
-_install_old_modules()
 
 # A launcher sets this variable. It is removed, so that the script's child processes start no keeper.
 if os.environ.pop("FTKIT_KEEPER_AHEAD", ""):

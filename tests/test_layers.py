@@ -24,8 +24,6 @@ ROOT = Path(__file__).resolve().parent.parent
 
 LAYERS = {
     "ftkit.errors": 0,
-    "ftkit.compat.lab": 8,
-    "ftkit.compat": 0,
     "ftkit.core.exits": -1,
     "ftkit.migrations": 0,
     "ftkit.core": 0,
@@ -76,7 +74,6 @@ NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
     ("ftkit.core", "ftkit.migrations"),
     ("ftkit.migrations", "ftkit.errors"),
-    ("ftkit.compat.lab", "ftkit.lab"),
     ("ftkit.keeper", "ftkit.checkpoint"),
     ("ftkit.keeper", "ftkit.etcd"),
     ("ftkit.keeper", "ftkit.groups"),
@@ -297,7 +294,6 @@ def test_no_trainer_talks_to_etcd():
 TOOLKIT = {
     "cloud_notices",
     "checkpoint",
-    "compat",
     "config",
     "core",
     "errors",

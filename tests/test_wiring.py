@@ -86,8 +86,8 @@ def test_the_check_sees_an_inspection_under_any_import():
 
 
 def test_each_class_has_its_own_name():
-    """Adapters and deprecated names mirror other classes, and the protocol's `Quorum` has a public twin."""
-    mirrors = re.compile(r"/(torchft|compat)[/.]|/lightning/(fabric|__init__)")
+    """Adapters mirror other classes, and the protocol's `Quorum` has a public twin."""
+    mirrors = re.compile(r"/torchft[/.]|/lightning/(fabric|__init__)")
     names = Counter(
         node.name
         for path in sources("ftkit", "transport")

@@ -61,7 +61,7 @@ class DrawnParts:
     @property
     def shares_logs(self) -> bool:
         """Whether the ranks add up their losses and tokens in each step."""
-        return self._passes.planned.shares_logs
+        return self._passes.planned.may_lack
 
     def begin_step(self) -> None:
         """Forget the draws and the sums of the previous step."""

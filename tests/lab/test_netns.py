@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -62,14 +61,10 @@ def test_a_partition_drops_packets_silently(machines: Machines) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize(("module", "unlisted"), [("lab.faults", "hello"), ("chaos", "TimeoutError")])
-def test_each_network_is_partitioned_alone(module: str, unlisted: str) -> None:
-    """Under the module's first path, a host that `part` does not list belongs to the first side."""
+def test_each_network_is_partitioned_alone() -> None:
     if why_not := missing():
         pytest.skip(why_not)
-    kind = importlib.import_module(f"ftkit.{module}.netns").Machines
-    with kind(("a", "b", "c"), networks=("control", "data")) as machines:
+    with Machines(("a", "b", "c"), networks=("control", "data")) as machines:
         control, data = machines.address("a"), machines.address("a", "data")
         command = machines.command("a", sys.executable, "-c", ECHO, "")
         with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
@@ -79,7 +74,7 @@ def test_each_network_is_partitioned_alone(module: str, unlisted: str) -> None:
                 machines.join("control")
                 assert ask(machines, "b", control, 20) == "hello"
                 assert ask(machines, "b", data, 0.3) == "TimeoutError"
-                assert ask(machines, "c", data, 20 if unlisted == "hello" else 0.3) == unlisted
+                assert ask(machines, "c", data, 20) == "hello"
                 machines.join("data")
                 assert ask(machines, "b", data, 20) == "hello"
             finally:
