@@ -25,6 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent
 LAYERS = {
     "ftkit.errors": 0,
     "ftkit.core.exits": -1,
+    "ftkit.core.place": -1,
     "ftkit.migrations": 0,
     "ftkit.core": 0,
     "transport.durations": 0,
