@@ -204,7 +204,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def _heal(self, companion: Any) -> None:
         if not any(companion is known for known in self._companions):
             self._companions.append(companion)
-            self._prepared.parts.append(companion)
+            self._prepared.backed_up.append(companion)
 
     def _save_companions(self) -> list[Any]:
         return [companion.state_dict() for companion in self._companions]

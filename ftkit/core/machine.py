@@ -80,7 +80,7 @@ class Member:
 
         The ranks may already be in the next quorum, because they report a switch only after making it.
         """
-        self._planned: dict[int, Quorum] = {}
+        self._offered: dict[int, Quorum] = {}
         """Every quorum that was offered to the ranks as the successor of the current quorum, by id.
 
         Older offers are kept because the ranks may accept one just before a newer offer reaches them.
@@ -308,14 +308,14 @@ class Member:
         self.inside = quorum.after == 0
         self.first_version = None
         self.following = None
-        self._planned = {}
+        self._offered = {}
         self._heard = max(self._heard, quorum.id)
         self._over = {number: alone for number, alone in self._over.items() if number >= quorum.id}
 
     def _on_entered(self, event: ev.Entered) -> None:
         self._entered = event
-        if self.following is not None and event.quorum_id in self._planned:
-            self._run(self._planned[event.quorum_id])
+        if self.following is not None and event.quorum_id in self._offered:
+            self._run(self._offered[event.quorum_id])
         if self.running is not None and self.running.id == event.quorum_id:
             self.inside, self.first_version = True, event.version
 
@@ -514,7 +514,7 @@ class Member:
         mine = quorum.names(self.replica_id, self.incarnation)
         if quorum.after == running.id:
             if (mine or self.leaving) and self._knows_all(quorum):
-                self.following = self._planned[quorum.id] = quorum
+                self.following = self._offered[quorum.id] = quorum
                 self._heard = max(self._heard, quorum.id)
                 self._offer(quorum)
         elif quorum.after == running.after and not self.inside:  # the others enter this quorum instead

@@ -261,7 +261,7 @@ class _ReplicaStrategy(CommonStrategy):
             self._num_frozen += 1
             name = f"frozen{self._num_frozen}"
             self.manager.register_state_dict_fn(name, module.load_state_dict, module.state_dict)
-            self._prepared.parts.append(module)
+            self._prepared.backed_up.append(module)
         return module
 
     _has_scaler = False

@@ -206,7 +206,7 @@ def prepare(
 def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], divided: bool | None) -> Any:
     manager = prepared.manager
     if isinstance(item, GradScaler):
-        prepared.parts.append(item)
+        prepared.backed_up.append(item)
     if isinstance(item, _Loader | DataLoader | GradScaler | None):
         return item
     if metrics := metrics_in(item):
@@ -290,7 +290,7 @@ def _check_wrapped(wrapper: Any, ranks: int, *, is_whole: bool) -> None:
 def _register(prepared: Prepared, kind: str, item: Any) -> None:
     """Add an object to the replicated state under the first free name, unless it is there already."""
     known = adapter_interface(prepared.manager).objects()
-    prepared.parts.append(item)
+    prepared.backed_up.append(item)
     if not any(item is other for other in known.values()):
         if kind == "optimizer" and adapter_interface(prepared.manager).joined:
             raise ConfigError(_LATE_OPTIMIZER)

@@ -162,13 +162,13 @@ class Prepared:
         A script may load the checkpoint before it prepares its loaders. Each loader then takes its position
         from here.
         """
-        self.parts: list[Any] = []
+        self.backed_up: list[Any] = []
         """The objects to back up when a script steps several optimizers on each batch.
 
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
         runtime = adapter_interface(self.manager)
-        self._loops.iterations.cover(runtime, lambda: self.parts)
+        self._loops.iterations.cover(runtime, lambda: self.backed_up)
         self._loops.on_epoch.append(OptimizerCheck(self.manager).end_epoch)
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
@@ -178,7 +178,7 @@ class Prepared:
         Training batches are divided among the ranks. In evaluation, every rank reads all batches.
         """
         self.needs_equal_ranks = False
-        self._attributes = ModelAttributes(lambda: self.parts)
+        self._attributes = ModelAttributes(lambda: self.backed_up)
         runtime.add_feature(self._attributes)
         # A new part would keep earlier releases from joining, so this one also holds the attributes.
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
@@ -210,7 +210,7 @@ class Prepared:
         name = f"model{len(self._replicas)}"
         self._replicas[module] = replicate_model(self.manager, module, **ddp_options)
         self.manager.register_state_dict_fn(name, cast(Any, module.load_state_dict), module.state_dict)
-        self.parts.append(module)
+        self.backed_up.append(module)
         return self._replicas[module]
 
     def optimizer(self, optimizer: torch.optim.Optimizer) -> Optimizer:
@@ -221,7 +221,7 @@ class Prepared:
         name = f"optimizer{next(self._numbers['optimizer'])}"
         prepared = Optimizer(self.manager, optimizer, name=name)
         self.manager.register_state_dict_fn(name, *part_of(optimizer if is_zero(optimizer) else prepared))
-        self.parts.append(optimizer)
+        self.backed_up.append(optimizer)
         return prepared
 
     def schedule(self, schedule: Any) -> None:
@@ -231,7 +231,7 @@ class Prepared:
         """
         name = f"schedule{next(self._numbers['schedule'])}"
         self._loops.small.add(schedule)
-        self.parts.append(schedule)
+        self.backed_up.append(schedule)
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
     def loader(self, loader: Any, kind: type[PreparedLoader] | None = None, **more: Any) -> PreparedLoader:
@@ -253,7 +253,7 @@ class Prepared:
         name = next(name for name in names if name not in state_of(self.manager).names)
         found = GradScaler(self.manager, device_of(scaler), name=name, enabled=scaler.is_enabled())
         found.load_state_dict(scaler.state_dict())
-        self.parts.append(found)
+        self.backed_up.append(found)
         return found
 
     def no_sync(self, module: nn.Module) -> AbstractContextManager[None]:

@@ -509,7 +509,7 @@ def a_replaced_planned_quorum_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     original = Member._on_entered
 
     def on_entered(self: Member, event: ev.Entered) -> None:
-        self._planned = {} if self.following is None else {self.following.id: self.following}
+        self._offered = {} if self.following is None else {self.following.id: self.following}
         original(self, event)
 
     patch.setattr(Member, "_on_entered", on_entered)
