@@ -90,8 +90,15 @@ LOCAL_TRAINING = Format("the state of LocalSGD or DiLoCo", (lambda state: {"sche
 # -- positions in the data -----------------------------------------------------------------------------
 
 _ADDED_TO_BATCHES = {
-    "lag": 0, "skipped": 0, "counters": "{}", "moved": [], "shares": [], "is_common": False,
-    "next_batch": None, "fingerprint": None, "lanes": None,
+    "lag": 0,
+    "skipped": 0,
+    "counters": "{}",
+    "moved": [],
+    "shares": [],
+    "is_common": False,
+    "next_batch": None,
+    "fingerprint": None,
+    "lanes": None,
 }
 
 

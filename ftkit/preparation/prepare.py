@@ -230,11 +230,10 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
     if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
         size = getattr(sharder_of(item), "num_replicas", 0)
         ranks = manager.settings.group_world_size
-        if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
-            adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size))
-        _check_wrapped(
-            item, ranks // prepared.tensor_parallel if divided is None else 1, is_whole=bool(divided)
-        )
+        readers = ranks // prepared.tensor_parallel
+        if dist.is_initialized() and size % readers:
+            adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size, readers))
+        _check_wrapped(item, readers if divided is None else 1, is_whole=bool(divided))
         return prepared.loader(item, _Loader, divided=divided)
     return _prepare_holder(prepared, item)
 
@@ -258,9 +257,13 @@ def _prepare_holder(prepared: Prepared, item: Any) -> Any:
     )
 
 
-def _check_sampler(manager: Manager, size: int) -> None:
-    """Refuse a sampler for fewer ranks than the group has, unless each rank holds a copy of the model."""
-    if holds_shards(manager):
+def _check_sampler(manager: Manager, size: int, readers: int) -> None:
+    """Refuse a sampler for fewer ranks than the group's `readers`, if those may need the same batches.
+
+    Copies of a model need batches of their own. So do the ranks of FSDP2, if the sampler has all data.
+    """
+    shards = max((replica.num_shards for replica in passes_of(manager).replicas), default=1)
+    if holds_shards(manager) and not (size == 1 and shards == readers):
         raise ConfigError(
             f"the DistributedSampler has num_replicas={size}, but this replica group has "
             f"{manager.settings.group_world_size} ranks; if several ranks read the same batches, pass their "

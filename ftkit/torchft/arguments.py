@@ -77,15 +77,20 @@ def keywords(function: T, **names: str) -> T:
     return cast(T, call)
 
 
+def by_keyword(first: Sequence[object], given: dict[str, Any]) -> dict[str, Any]:
+    """Return all arguments of torchft's manager by their names."""
+    positional = dict(zip(_POSITIONS.split(), first, strict=False))
+    if len(positional) < len(first) or positional.keys() & given.keys():
+        raise TypeError("Manager has got too many arguments, or one argument twice")
+    return positional | given
+
+
 def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bool) -> dict[str, Any]:
     """Return the keywords of ftkit's manager for the arguments of torchft's.
 
     With `is_switched`, torchft's variables apply, and the lighthouse's address names an etcd.
     """
-    positional = dict(zip(_POSITIONS.split(), first, strict=False))
-    if len(positional) < len(first) or positional.keys() & given.keys():
-        raise TypeError("Manager has got too many arguments, or one argument twice")
-    given = positional | given
+    given = by_keyword(first, given)
     lighthouse = given.pop("lighthouse_addr", None)
     mode = given.pop("world_size_mode", WorldSizeMode.DYNAMIC)
     settings = {NAMES.get(name, name): value for name, value in given.items() if name not in NOT_NEEDED}

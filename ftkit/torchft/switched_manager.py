@@ -13,6 +13,7 @@ from ftkit.manager import passes_of, restricted, state_of, undo_at_shutdown, wra
 from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
 from ftkit.telemetry.audible import AboutResult
 from ftkit.torchft import replica
+from ftkit.torchft.arguments import by_keyword
 from ftkit.torchft.order import EarlyForward, Rotation, Votes
 
 _STALE = AboutResult(
@@ -57,6 +58,8 @@ class Manager(replica.Manager):
         self._rotation = Rotation()
         self._local: LocalTraining | None = None
         self._is_forward_early = False
+        self._heals_later = by_keyword(first, given).get("use_async_quorum", True)
+        """Whether torchft would load a peer's state only in the vote. Otherwise it does so as ftkit does."""
         self._early_forward = EarlyForward(self._before_forward)
         self._early_forward.watch()
         undo_at_shutdown(self, self._early_forward.stop)
@@ -105,7 +108,7 @@ class Manager(replica.Manager):
             self.start_step()
 
     def _check_order(self) -> None:
-        if self._is_forward_early and not self._optimizers:
+        if self._is_forward_early and self._heals_later and not self._optimizers:
             self._warn(_STALE)
 
     def start_step(self) -> int:

@@ -509,3 +509,25 @@ def train_locally(place: Place, settings: dict[str, Any], folder: Path) -> tuple
                     dcp.save(local_training.state_dict(), checkpoint_id=folder)
                     return part(), seen[:8]  # the samples after the round are trained on again
     return held, seen
+
+
+def read_with_whole_sampler(place: Place, settings: dict[str, Any], by_fsdp: bool) -> list[int] | str:
+    """Return this rank's samples from the sampler that the README prescribes, or the refusal."""
+    model = Net()
+    (shard_by_fsdp if by_fsdp else shard_by_tensors_and_fsdp)(model, place)
+    sampler = torch.utils.data.DistributedSampler(range(8), num_replicas=1, rank=0)
+    found = []
+    try:
+        with manager(settings) as m:
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            loader = torch.utils.data.DataLoader(range(8), sampler=sampler)
+            ftkit.replicate(m, model)
+            model, optimizer, loader = ftkit.prepare(m, model, optimizer, loader)
+            for _ in m.epochs(1):
+                for number in loader:
+                    found.append(int(number))
+                    loss(model, batch(int(number))).backward()
+                    optimizer.step()
+    except ConfigError as error:
+        return str(error)
+    return found

@@ -222,3 +222,12 @@ def test_a_distributed_checkpoint_keeps_the_local_training_state_of_each_rank(
         world.close()
     assert [part for part, _ in after] == [part for part, _ in before]
     assert sorted(i for _, seen in before + after for i in seen) == list(range(64))
+
+
+@pytest.mark.slow
+def test_a_sampler_with_all_data_is_divided_under_fsdp_and_refused_under_tensor_parallelism(
+    world: World,
+) -> None:
+    found = world.run(cases.read_with_whole_sampler, True)
+    assert sorted(number for own in found for number in own) == [*range(8)]
+    assert all("as tensor_parallel" in text for text in world.run(cases.read_with_whole_sampler, False))

@@ -113,6 +113,19 @@ class AugmentedStream(IterableDataset):
         return map(Augmented().__getitem__, torch.randperm(len(ROWS)))
 
 
+class Prefetcher:
+    """Wraps a loader, as timm's default loader does."""
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __len__(self):
+        return len(self.loader)
+
+    def __iter__(self):
+        yield from self.loader
+
+
 class Crash(Exception):
     pass
 
@@ -131,8 +144,9 @@ class Crash(Exception):
             persistent_workers=True,
         ),
         lambda: DataLoader(AugmentedStream(), 8, num_workers=1),
+        lambda: Prefetcher(DataLoader(Augmented(), 8, shuffle=True, num_workers=1, persistent_workers=True)),
     ],
-    ids=["no workers", "workers", "persistent workers", "stream"],
+    ids=["no workers", "workers", "persistent workers", "stream", "wrapped persistent workers"],
 )
 @pytest.mark.parametrize("stop", [6, 8])
 def test_one_group_resumes_exactly_without_parts(loader, stop, tmp_path):

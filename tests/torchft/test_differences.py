@@ -135,8 +135,10 @@ def pair(etcd_url, job, fork_server):
                 while together < 5:
                     step()
                     steps[name] += 1
-                    together += manager.num_participants() == 2 or (bool(more) and "r0" in steps)
-                    time.sleep(0.2 if more else 0.01)
+                    together += manager.num_participants() == 2 or (
+                        "world_size_mode" in more and "r0" in steps
+                    )
+                    time.sleep(0.2 if "world_size_mode" in more else 0.01)
             return [parameter.tolist() for parameter in net.parameters()]
 
         with ThreadPoolExecutor(2) as pool:
@@ -215,6 +217,23 @@ def test_a_replica_joins_whatever_the_order_of_the_calls(pair, train, caplog):
     assert first == second
     assert not [text for text in caplog.messages if "torchft" in text or "diverged" in text]
     assert not torch.nn.modules.module._global_forward_pre_hooks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_passes_before_the_quorum_are_named_only_if_torchft_would_heal_later(pair, caplog, is_async):
+    """A script with an outer step of its own runs its inner steps without the manager."""
+
+    def train(manager, net):
+        def step():
+            net(torch.randn(8, 4)).sum().backward()
+            manager.start_quorum()
+            manager.should_commit()
+
+        return step
+
+    pair(train, use_async_quorum=is_async)
+    assert ("a forward pass ran before start_quorum" in caplog.text) == is_async
 
 
 @pytest.mark.slow

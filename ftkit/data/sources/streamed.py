@@ -13,7 +13,7 @@ from types import GeneratorType
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 from ftkit.data.copying import copy_of, may_reuse_buffers
 from ftkit.data.discovery.fingerprints import Fingerprint, record
@@ -211,11 +211,18 @@ class StreamedSource:
     def start_afresh(self, epoch: int) -> None:
         """Make the next `open` give the stream a private copy of the global generators as they are now.
 
+        The numbers of persistent workers would depend on the earlier epochs, so each epoch starts new ones.
+
         Raises:
-            ConfigError: the loader has persistent workers, whose numbers depend on the earlier epochs.
+            ConfigError: such workers read an `IterableDataset`, which may count its passes in them.
         """
-        if any(getattr(part, "persistent_workers", False) for part in parts_of(self._loader)):
-            raise ConfigError("planned_batch cannot seed a stream's persistent workers; use ftkit.Lanes")
+        for part in parts_of(self._loader):
+            if getattr(part, "persistent_workers", False):
+                if isinstance(getattr(part, "dataset", None), IterableDataset):
+                    raise ConfigError(
+                        "planned_batch cannot seed a stream's persistent workers; use ftkit.Lanes"
+                    )
+                setattr(part, KEPT_ITERATOR, None)
         self._is_seeded = True
         if epoch not in self._starts:
             self._now = {}

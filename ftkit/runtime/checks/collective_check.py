@@ -50,9 +50,8 @@ class CollectiveCheck(Feature):
         state = self._state
         if (call.file, call.line) in self._seen or group not in (None, dist.group.WORLD):
             return
-        trains = torch.is_grad_enabled() and any(
-            model.training for model in state.models() or [torch.nn.Identity()]
-        )
+        # A script may evaluate only one of its models, such as a moving average, and leave the others alone.
+        trains = torch.is_grad_enabled() and all(model.training for model in state.models())
         is_in_loop = (
             step.started
             or self._script.is_running

@@ -189,3 +189,19 @@ def test_an_evaluation_and_a_declared_group_get_no_warning(replicas, group, capl
 
     replicas(1, train, expected_replicas=2, join_timeout=0.1)
     assert "torch.distributed" not in caplog.text
+
+
+@pytest.mark.parametrize("evaluated", [0, 1], ids=["the model", "its average"])
+def test_a_sum_after_the_evaluation_of_one_of_two_models_gets_no_warning(replicas, group, caplog, evaluated):
+    def train(manager, _):
+        nets = nn.Linear(2, 1), nn.Linear(2, 1)
+        manager.register_state({"average": nets[1]})
+        model, optimizer = ftkit.prepare(manager, nets[0], torch.optim.SGD(nets[0].parameters(), 0.1))
+        for _ in manager.steps(1):
+            model(torch.rand(2)).backward()
+            optimizer.step()
+            nets[evaluated].eval()
+            dist.all_reduce(torch.ones(1))
+
+    replicas(1, train, expected_replicas=2, join_timeout=0.1)
+    assert "torch.distributed" not in caplog.text
