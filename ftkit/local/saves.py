@@ -17,7 +17,6 @@ from typing import Any
 
 import safetensors.torch
 import torch
-from torch import nn
 
 from ftkit.algorithms.gradients import local
 from ftkit.errors import FINAL_EXIT
@@ -78,7 +77,7 @@ def _bytes_of(tensor: torch.Tensor) -> bytes:
 class LastSave:
     """The script's last save of its model, if no inner step has followed it."""
 
-    def __init__(self, modules: Sequence[nn.Module], weights: Sequence[torch.Tensor]) -> None:
+    def __init__(self, modules: Sequence[Any], weights: Sequence[torch.Tensor]) -> None:
         self._modules = modules
         self._weights = weights
         self._hooks = ExitStack()
