@@ -703,10 +703,11 @@ class Replica:
         running.wait_for_streams()
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
-        share = self._passes.divisor.share
-        divided_by = share if two_goes else self._runtime.num_contributors()
-        divisor = divided_by / share
-        self._passes.divisor.take_back(bucket.parameters)  # Another model may share them.
+        scale = self._passes.scaling.scale
+        divisor = 1 if two_goes else self._runtime.num_contributors() / scale
+        # The step multiplies by this number over that of the contributors, unless the two are equal.
+        divided_by = scale if two_goes else self._runtime.num_contributors()
+        self._passes.scaling.take_back(bucket.parameters)  # Another model may share them.
         if bucket.has_flag:
             bucket.flag = self.buffers.needs_recheck()
         buffer = bucket.fill(divisor)
@@ -738,7 +739,7 @@ class Replica:
         unused = [p for p in self._names if p.grad is None] if may_lack and not self._finds_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for bucket in running.buckets:
-            self._passes.divisor.note_averaged(bucket.parameters)
+            self._passes.scaling.note_averaged(bucket.parameters)
         for parameter in unused:
             self._passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:

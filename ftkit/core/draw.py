@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ftkit.core.place import Place, Span, StreamPosition, num_positions, slice_spans
 
@@ -33,7 +32,10 @@ class Part(NamedTuple):
     weight: int
     """How many of its positions count in the gradient. A *filler* has the weight zero."""
     is_copy: bool = False
-    """Whether it only repeats positions that another part has taken, because the data has run out."""
+    """Whether it repeats another part's positions, because the data has run out.
+
+    Such a part is a filler, except in the last draw of an epoch with a plan, where it counts as under DDP.
+    """
 
     @property
     def first(self) -> int:
@@ -48,7 +50,7 @@ class Draw:
     start: Place
     after: StreamPosition
     """How far the job has read its data once it has trained on this draw."""
-    parts: tuple[Part, ...]
+    parts: Sequence[Part]
     ranks: Sequence[Taker]
     """The ranks that are present."""
     divisor: int
@@ -57,7 +59,7 @@ class Draw:
     """Whether the ranks differ in their data, so that each needs a weight in place of an equal share."""
 
     @property
-    def share(self) -> float:
+    def scale(self) -> float:
         """The factor that turns an average over the present ranks into the average over this draw."""
         return len(self.ranks) / self.divisor
 
@@ -121,8 +123,14 @@ def make_draw(start: Place, ranks: Sequence[Taker], total: int | None, rule: Bat
         # BatchNorm cannot train on one sample, so the draw before the last leaves two.
         is_one_left = min(rule.least, rule.size - 1) > 1 and start.within.left(total) == rule.size + 1
         spans, after = start.within.take(rule.size - is_one_left, total)
-        parts = tuple(_parts_of_samples(spans, ranks, rule))
-        return Draw(start, after, parts, ranks, len(ranks), num_positions(spans) < rule.size)
+        return Draw(
+            start,
+            after,
+            _SampleParts(spans, ranks, rule),
+            ranks,
+            len(ranks),
+            num_positions(spans) < rule.size,
+        )
     spans, after = start.within.take(rule.count(ranks), total)
     parts = tuple(_parts_of_batches(start, [at for span in spans for at in range(*span)], ranks, rule))
     counted = sum(part.weight for part in parts)
@@ -145,23 +153,35 @@ def _parts_of_batches(
         yield Part(slot, taker, ((at, at + 1),), seed, int(pads or not is_copy), is_copy)
 
 
-def _parts_of_samples(spans: tuple[Span, ...], ranks: Sequence[Taker], rule: SampleRule) -> Iterator[Part]:
-    """Give all ranks equally many parts, because their collectives would otherwise not match."""
-    num_parts = -(-num_positions(spans) // (len(ranks) * rule.batch_size))
-    filler = slice_spans(spans, 0, rule.least)
-    of_replicas = _split(spans, len(ranks) // rule.together, rule.least)
-    of_ranks = (one for share in of_replicas for one in _split(share, rule.together, rule.least))
-    for slot, (taker, share) in enumerate(zip(ranks, of_ranks, strict=True)):
-        for own in _split(share, num_parts, rule.least):
-            position = own or filler
-            yield Part(slot, taker, position, (0, position[0][0], slot), num_positions(own), not own)
+@dataclass(frozen=True, slots=True)
+class _SampleParts(Sequence[Part]):
+    """The parts of a draw of samples, by their slots. A job may have thousands, so they are made lazily."""
+
+    spans: tuple[Span, ...]
+    ranks: Sequence[Taker]
+    rule: SampleRule
+
+    def __len__(self) -> int:
+        """Give all ranks equally many parts, because their collectives would otherwise not match."""
+        return len(self.ranks) * -(-num_positions(self.spans) // (len(self.ranks) * self.rule.batch_size))
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[at] for at in range(len(self))[index]]
+        each = len(self) // len(self.ranks)
+        slot, number = divmod(range(len(self))[index], each)
+        together, least = self.rule.together, self.rule.least
+        of_replica = _piece(self.spans, slot // together, len(self.ranks) // together, least)
+        own = _piece(_piece(of_replica, slot % together, together, least), number, each, least)
+        position = own or slice_spans(self.spans, 0, least)
+        return Part(slot, self.ranks[slot], position, (0, position[0][0], slot), num_positions(own), not own)
 
 
-def _split(spans: tuple[Span, ...], number: int, least: int) -> list[tuple[Span, ...]]:
-    """Split positions evenly into `number` shares, each of which has at least `least` or none."""
+def _piece(spans: tuple[Span, ...], at: int, number: int, least: int) -> tuple[Span, ...]:
+    """Split positions evenly into `number` pieces that have at least `least` or none, and return one."""
     if number == 1:
-        return [spans]
+        return spans
     count = num_positions(spans)
     each, rest = divmod(count, max(1, min(number, count // least)))
-    edges = [at * each + min(at, rest) for at in range(number + 1)]
-    return [slice_spans(spans, first, last) for first, last in pairwise(edges)]
+    first = at * each + min(at, rest)
+    return slice_spans(spans, first, first + each + (at < rest))

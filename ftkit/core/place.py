@@ -11,14 +11,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 Span = tuple[int, int]
-"""A range of consecutive samples, as `(start, stop)`. The stop is excluded, as in `range`."""
+"""A range of consecutive positions, as `(start, stop)`. The stop is excluded, as in `range`."""
 
 Entry = tuple[int, Span]
 """An epoch, and a range of its positions."""
 
 
 def num_positions(spans: Iterable[Span]) -> int:
-    """Return the total number of samples in the given `(start, stop)` ranges."""
+    """Return the total number of positions in the given `(start, stop)` ranges."""
     total = 0
     for start, stop in spans:
         total += stop - start
@@ -59,37 +59,37 @@ def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span,
 class StreamPosition:
     """How far the job has read through its data.
 
-    `position` counts the samples that have been handed out since training began. Some of those samples may
+    `position` says how many have been handed out since training began. Some of those positions may
     still need training, for example because their replica died. `holes` lists them.
     """
 
     position: int = 0
     holes: tuple[Span, ...] = ()
-    """Samples that were handed out earlier but still need training.
+    """Positions that were handed out earlier but still need training.
 
     For example, their replica died before the step was committed. The ranges are sorted, do not overlap, and
     lie before `position`.
     """
     num_skipped: int = 0
-    """How many samples before `position` will never be trained on, because the script skipped them."""
+    """How many positions before `position` will never be trained on, because the script skipped them."""
 
     @property
     def num_trained(self) -> int:
-        """How many samples have been trained on."""
+        """How many positions have been trained on."""
         return self.position - num_positions(self.holes) - self.num_skipped
 
     def left(self, total: int | None) -> int | None:
-        """Return how many of `total` samples remain, or None if the stream is endless."""
+        """Return how many of `total` positions remain, or None if the stream is endless."""
         return None if total is None else max(0, total - self.position) + num_positions(self.holes)
 
     def ended(self, total: int | None) -> bool:
-        """Return whether none of `total` samples remain; a `total` of None means an endless stream."""
+        """Return whether none of `total` positions remain; a `total` of None means an endless stream."""
         return not self.holes and total is not None and self.position >= total
 
     def take(self, count: int, total: int | None) -> tuple[tuple[Span, ...], StreamPosition]:
-        """Take the next `count` samples, and return their ranges and the updated position.
+        """Take the next `count` positions, and return their ranges and the updated position.
 
-        Samples in `holes` are taken before new samples. Near the end of the data, there may be fewer than
+        Positions in `holes` are taken before new positions. Near the end of the data, there may be fewer than
         `count`.
         """
         from_holes = slice_spans(self.holes, 0, count)
@@ -101,9 +101,9 @@ class StreamPosition:
         return from_holes + fresh, replace(self, position=stop, holes=holes)
 
     def without(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return a copy in which the samples in `spans` must be handed out again.
+        """Return a copy in which the positions in `spans` must be handed out again.
 
-        This puts back the samples of a replica that has died. The ranges must lie before `position`.
+        This puts back the positions of a replica that has died. The ranges must lie before `position`.
         """
         holes: list[Span] = []
         for start, stop in sorted((*self.holes, *spans)):
@@ -114,9 +114,9 @@ class StreamPosition:
         return replace(self, holes=tuple(holes))
 
     def skipping(self, spans: Iterable[Span]) -> StreamPosition:
-        """Return a copy in which the samples in `spans` will never be handed out.
+        """Return a copy in which the positions in `spans` will never be handed out.
 
-        These samples are added to `num_skipped`. Samples that have already been trained on are not affected.
+        They are added to `num_skipped`. Positions that have already been trained on are not affected.
         """
         skipped = sorted(spans)
         stop = max([self.position, *(last for _, last in skipped)])
@@ -172,14 +172,14 @@ class Place:
         spans = [span for epoch, span in entries if epoch == self.epoch]
         return replace(self, within=self.within.skipping(spans)) if spans else self
 
-    def wrapped(self, total: int | None, planned: int | None = None) -> Place:
+    def wrapped(self, total: int | None, length: int | None = None) -> Place:
         """Return this place, or the start of the next pass or loop if one of them is complete.
 
-        A pass has `total` positions, if that number is known. A loop has `planned` draws, or else one pass.
+        A pass has `total` positions, if that number is known. A loop has `length` draws, or else one pass.
         """
         place = self.restarted(self.loop + 1) if self.within.ended(total) else self
-        if not planned or total == 0:
+        if not length or total == 0:
             return place
-        if self.index >= planned:
+        if self.index >= length:
             return place.continued_by(self.loop + 1)
         return replace(place.continued_by(self.loop), index=self.index)

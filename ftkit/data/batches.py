@@ -274,7 +274,7 @@ class Batches(LoaderProxy):
             lanes = self._epochs.lanes
             if drawn := self._draw_from_lanes(lanes) if lanes else self._draw_from_epoch():
                 self.index = drawn.draw.start.index
-                self.stands_in = drawn.members[-1].is_filler
+                self.stands_in = drawn.parts[-1].is_filler
                 return drawn
         self.end_loop()
         return None

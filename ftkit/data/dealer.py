@@ -93,16 +93,16 @@ class Dealer(Feed):
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
         weight = self.num_ranks if deal.mobility is Data.LENDABLE and own else own
         is_uneven = bool(self._ranks) or any(one.draw.is_weighted for one in self.ledger.deals)
-        self._passes.note_share(self.name, weight, is_uneven=is_uneven)
+        self._passes.note_weight(self.name, weight, is_uneven=is_uneven)
         if not self.is_new("deal", deal.draw.start):
             return
         if self._is_weighted():
-            self.bind(float(max(weight for weight, _ in self._passes.shares.values())))
+            self.bind(float(max(weight for weight, _ in self._passes.weights.values())))
         elif after.epoch > deal.draw.start.epoch:  # No later step could train on a dead replica's batch.
             self.bind(None)
 
     def _is_weighted(self) -> bool:
-        return any(is_uneven for _, is_uneven in self._passes.shares.values())
+        return any(is_uneven for _, is_uneven in self._passes.weights.values())
 
     def exchange(self, payload: bytes) -> list[bytes] | None:
         """All-gather bytes over all ranks, or make the step fail and return None."""

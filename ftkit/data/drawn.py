@@ -48,7 +48,7 @@ class Drawn:
     """One rank's view of a draw."""
 
     draw: Draw
-    members: list[LoadedPart]
+    parts: list[LoadedPart]
     """This rank's parts, of which its own is the last."""
     steps_left: int | None
     """How many draws follow in this epoch, if that is known."""
@@ -62,4 +62,4 @@ class Drawn:
     @property
     def batch(self) -> Any:
         """The batch of this rank's own part."""
-        return self.members[-1].batch
+        return self.parts[-1].batch

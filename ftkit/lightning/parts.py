@@ -51,7 +51,7 @@ class _ModuleParts(Parts):
     def run(self) -> Generator[tuple[LoadedPart, Any], None, None]:
         with closing(super().run()) as running:
             for part, batch in running:
-                with self._logs.collecting(part, batch, is_own=part is self._drawn.members[-1]):
+                with self._logs.collecting(part, batch, is_own=part is self._drawn.parts[-1]):
                     yield part, batch
         self._logs.share()
 
@@ -75,12 +75,12 @@ class PartRunner:
 
     def begin_transfer(self, draws: Sequence[Drawn]) -> None:
         """Take each loader's latest draw, and seed the hooks that Lightning calls next for the own batch."""
-        members = [self._combined(parts) for parts in zip(*(draw.members for draw in draws), strict=True)]
-        self._drawn = replace(draws[-1], members=members)
+        parts = [self._combined(alike) for alike in zip(*(draw.parts for draw in draws), strict=True)]
+        self._drawn = replace(draws[-1], parts=parts)
         self._traces.note_draw()
         self._traces.include([one for one in self._trainer.callbacks if not is_from_lightning(one)])
         self._marks = None
-        seed(_transfer_key(members[-1]), global_generators(self._planned.seed.gpus))
+        seed(_transfer_key(parts[-1]), global_generators(self._planned.seed.gpus))
 
     def _combined(self, parts: Sequence[LoadedPart]) -> LoadedPart:
         """Return the part that has one planned rank's batch from each loader, as Lightning arranges them."""
@@ -96,7 +96,7 @@ class PartRunner:
     def end_transfer(self, batch: Any) -> None:
         """Record a batch that Lightning has moved to the device, if it is that own batch."""
         if self._drawn is not None and self._marks is None:
-            own = self._drawn.members[-1]
+            own = self._drawn.parts[-1]
             own.batch = batch
             own.is_moved = True
             self._marks = marks_of([*tensors_within(batch)])
@@ -106,7 +106,7 @@ class PartRunner:
         """Return the parts of the latest draw."""
         assert self._drawn is not None, "a batch was drawn"
         assert self._marks is not None, "it was moved to the device"
-        now = marks_of([*tensors_within(self._drawn.members[-1].batch)])
+        now = marks_of([*tensors_within(self._drawn.parts[-1].batch)])
         if self._marks.versions and not self._marks.matches(now):
             raise ConfigError(_EDITED)
         self._marks = marks_of(())  # LBFGS calls the closure again, after `training_step` has had the batch.

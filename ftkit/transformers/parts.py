@@ -81,7 +81,7 @@ class DrawnParts:
         """Count the labels of all planned ranks' batches, by which the Trainer divides the loss."""
         if not self._drawn:
             return method(batch_samples, device)
-        in_order = (part for draw in self._drawn for part in sorted(draw.members, key=lambda one: one.slot))
+        in_order = (part for draw in self._drawn for part in sorted(draw.parts, key=lambda one: one.slot))
         found = method(_Counted([part for part in in_order if not part.is_trial]), device)
         if found is not None and not self._trainer.args.average_tokens_across_devices:
             self._passes.planned.refuse("average_tokens_across_devices=False")
@@ -92,7 +92,7 @@ class DrawnParts:
         if not self._drawn:
             return method(model, inputs, *args, **kwargs)
         drawn = self._drawn.popleft()
-        drawn.members[-1].batch = inputs
+        drawn.parts[-1].batch = inputs
         accelerator = self._trainer.accelerator
         present = place_of(self._manager)[1]
         # Another loss than TRL's may depend on what `gather` returns, so that call is refused.
@@ -104,7 +104,7 @@ class DrawnParts:
         self._gathered = []
         losses: list[Any] = []
         # The Trainer multiplies a loss per token by the number of processes.
-        with self._processes.counting(round(present / drawn.draw.share)):
+        with self._processes.counting(round(present / drawn.draw.scale)):
             for part, batch in Parts(self._manager, drawn, self._traces).run():
                 if part.counts and self.shares_logs:
                     self._num_tokens += inside.count_tokens(self._trainer, batch)
@@ -116,7 +116,7 @@ class DrawnParts:
                 losses.append(loss.clone() if part.counts else torch.zeros_like(loss))
                 if part.counts:
                     self._gathered.append(calls)
-        loss = sum(losses[1:], losses[0]) * drawn.draw.share
+        loss = sum(losses[1:], losses[0]) * drawn.draw.scale
         return self._share(loss, present) if self.shares_logs else loss
 
     def _share(self, loss: torch.Tensor, present: int) -> torch.Tensor:

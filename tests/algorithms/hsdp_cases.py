@@ -29,6 +29,8 @@ from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
 from ftkit.manager import wrapper_interface
+from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.traces import Traces
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
@@ -530,4 +532,25 @@ def read_with_whole_sampler(place: Place, settings: dict[str, Any], by_fsdp: boo
                     optimizer.step()
     except ConfigError as error:
         return str(error)
+    return found
+
+
+def run_uneven_shares(place: Place, settings: dict[str, Any]) -> list[float]:
+    """Return each step's gradient if the second rank's share is shorter, and parts run as in a Trainer."""
+    share = torch.tensor([[[1.0], [2.0]], [[4.0], [8.0]]])[place.rank, : 2 - place.rank]
+    net = nn.Linear(1, 1, bias=False)
+    found = []
+    with manager(
+        settings | {"job": f"{settings['job']}-{place.group}", "min_replicas": 1}, planned_world_size=2
+    ) as m:
+        optimizer = torch.optim.SGD(net.parameters(), 0.1)
+        loader = torch.utils.data.DataLoader(share)
+        model, optimizer, loader = ftkit.prepare(m, net, optimizer, loader, divided=True)
+        traces = Traces(m)
+        while drawn := loader.batches.draw():
+            optimizer.zero_grad()
+            for _, x in Parts(m, drawn, traces).run():
+                model(x).sum().backward()
+            found.append(net.weight.grad.item())
+            optimizer.step()
     return found

@@ -231,3 +231,8 @@ def test_a_sampler_with_all_data_is_divided_under_fsdp_and_refused_under_tensor_
     found = world.run(cases.read_with_whole_sampler, True)
     assert sorted(number for own in found for number in own) == [*range(8)]
     assert all("as tensor_parallel" in text for text in world.run(cases.read_with_whole_sampler, False))
+
+
+@pytest.mark.slow
+def test_with_a_plan_the_filler_of_a_shorter_share_adds_no_gradient(world: World) -> None:
+    assert world.run(cases.run_uneven_shares) == [[(1 + 4) / 2, 2 / 2]] * 4

@@ -35,7 +35,7 @@ def listed(draw):
 def test_a_shrinking_batch_has_a_slot_for_each_present_rank_and_fillers_at_its_end():
     full = make_draw(Place(0, StreamPosition(4, ((1, 2),))), ranks_of("abc"), 8, BatchRule())
     assert listed(full) == [("a", 1, 1), ("b", 4, 1), ("c", 5, 1)]
-    assert (full.after, full.share, full.is_weighted) == (StreamPosition(6), 1, False)
+    assert (full.after, full.scale, full.is_weighted) == (StreamPosition(6), 1, False)
     short = make_draw(Place(0, full.after), ranks_of("abc"), 8, BatchRule())
     assert listed(short) == [("a", 6, 1), ("b", 7, 1), ("c", 6, 0)]
     assert short.is_weighted
@@ -53,7 +53,7 @@ def test_a_planned_rank_without_a_lane_is_not_in_the_divisor():
     draw = make_draw(Place(), ranks_of("ab"), None, BatchRule(4, served=[3, 0, 1]))
     assert [(taker, weight) for taker, _, weight in listed(draw)] == [("a", 1), ("b", 1), ("a", 0), ("b", 1)]
     assert [draw.parts[slot].first for slot in (3, 0, 1)] == [0, 1, 2]
-    assert draw.share == 2 / 3
+    assert draw.scale == 2 / 3
 
 
 def test_replicas_with_their_own_loaders_read_the_same_position():

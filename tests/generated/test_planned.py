@@ -13,7 +13,7 @@ from tests.simulation.seeds import commit
 KILLED = Spec(planned_batch=True, epochs=2, samples=96, faults=(Fault("kill", 3, absence=4),))
 PLANTED = {
     "an unseeded part": "edit(parts.Parts, '_enter', 'part.key, generators', 'part.key, {}')",
-    "a mean over the present ranks": "edit(parts.Parts, 'run', 'self._drawn.draw.share', '1')",
+    "a mean over the present ranks": "edit(parts.Parts, 'run', 'self._drawn.draw.scale', '1')",
 }
 """These bugs leave an undisturbed run consistent in itself, so only the comparison of two runs finds them."""
 pytestmark = pytest.mark.timeout(400)

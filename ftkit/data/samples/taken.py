@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from ftkit.core.draw import Part, SampleRule, Taker, make_draw
+from ftkit.core.draw import Draw, Part, SampleRule, Taker, make_draw
 from ftkit.core.place import Place, Span
 from ftkit.errors import ConfigError
 
@@ -17,11 +17,11 @@ class Taken:
     ) -> None:
         self._total = total
         self._rule = rule
-        self._me = me
+        self._slot = ranks.index(me)
         self.draw = make_draw(start, ranks, total, rule)
-        self.parts = self.draw.of(me)
-        group = self.parts[0].slot // rule.together
-        self.of_group = [part for part in self.draw.parts if part.slot // rule.together == group]
+        self.parts = _of_slots(self.draw, self._slot, 1)
+        first = self._slot - self._slot % rule.together
+        self.of_group = self.parts if rule.together == 1 else _of_slots(self.draw, first, rule.together)
         """The parts of the ranks that have one weight with this rank."""
         self.weight = sum(part.weight for part in self.of_group)
 
@@ -40,7 +40,12 @@ class Taken:
         draw = self.draw
         while not draw.after.ended(self._total):
             draw = make_draw(draw.start.drawn(draw.after), draw.ranks, self._total, self._rule)
-            yield from draw.of(self._me)
+            yield from _of_slots(draw, self._slot, 1)
+
+
+def _of_slots(draw: Draw, first: int, count: int) -> Sequence[Part]:
+    each = len(draw.parts) // len(draw.ranks)
+    return draw.parts[first * each : (first + count) * each]
 
 
 def spans_of(parts: Sequence[Part]) -> list[Span]:

@@ -98,7 +98,7 @@ class Parts:
 
     def open(self) -> Generator[Any, None, None]:
         """Yield the batches to the script's own loop."""
-        if self._drawn.members[0].is_trial:
+        if self._drawn.parts[0].is_trial:
             self._passes.planned.show_trial()
         with closing(self.run()) as running:
             for _, batch in running:
@@ -110,7 +110,7 @@ class Parts:
         planned.refuse_in_part("another `ftkit.parts`")
         loader_interface(self._manager).start_step()
         if not planned.may_lack:
-            [part] = self._drawn.members
+            [part] = self._drawn.parts
             with restored(self._drawn.generators), ExitStack() as stack:
                 yield part, self._enter(part, stack)
             return
@@ -122,7 +122,7 @@ class Parts:
             parameters = self._parameters()
             with (
                 restored(self._drawn.generators),
-                self._passes.divisor.applying(self._drawn.draw.share, parameters),
+                self._passes.scaling.applying(self._drawn.draw.scale, parameters),
             ):
                 yield from self._run_watched(parameters)
         except ConfigError:
@@ -133,16 +133,16 @@ class Parts:
 
     def _run_watched(self, parameters: list[torch.Tensor]) -> Iterator[tuple[LoadedPart, Any]]:
         drawn = self._drawn
-        lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(drawn.members) > 1 else []
+        lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(drawn.parts) > 1 else []
         undoing = self._traces.begin()
         watched = [*parameters, *self._traces.other_parameters()] if drawn.is_thorough else parameters
         begin_watch = partial(PartWatch, watched, self._passes, is_thorough=drawn.is_thorough)
         watch = begin_watch()
         num_backwards = []
-        for part in drawn.members:
+        for part in drawn.parts:
             before = self._passes.num_begun
-            is_first = part is drawn.members[0]
-            is_own = part is drawn.members[-1]
+            is_first = part is drawn.parts[0]
+            is_own = part is drawn.parts[-1]
             with ExitStack() as stack:
                 batch = self._enter(part, stack)
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
@@ -188,7 +188,7 @@ class Parts:
 
     def _enter(self, part: LoadedPart, stack: ExitStack) -> Any:
         """Prepare for one part until `stack` is closed, and return its batch."""
-        is_own = part is self._drawn.members[-1]
+        is_own = part is self._drawn.parts[-1]
         batch = part.batch if part.is_moved else self._lend(part, stack)
         generators = self._drawn.generators
         if not part.reached:

@@ -90,11 +90,10 @@ class PartWatch:
             return run(outputs, roots, *args, **kwargs)
         self._compare_gradients()
         self._gradients = marks_of(())  # The backward pass may free them.
-        self._passes.divisor.take_back()
         if self._mutes and kwargs.get("accumulate_grad"):
             roots = tuple(map(muted, roots))
         try:
-            with ExitStack() as stack:
+            with self._passes.scaling.backward_from(next(iter(outputs), None)), ExitStack() as stack:
                 for replica in self._passes.replicas:  # ftkit reads and scales the gradients after this pass.
                     replica.finish_reductions(stack)
                 return run(outputs, roots, *args, **kwargs)

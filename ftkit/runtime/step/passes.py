@@ -15,9 +15,9 @@ import torch
 from ftkit.core.draw import Draw
 from ftkit.core.turns import Turns
 from ftkit.runtime.activity.timer import StepTimer
-from ftkit.runtime.step.divisor import Divisor
 from ftkit.runtime.step.norms import Norms
 from ftkit.runtime.step.planned import PlannedBatch
+from ftkit.runtime.step.scaling import Scaling
 from ftkit.runtime.step.updates import Updates
 
 
@@ -122,7 +122,7 @@ class Passes:
         self.num_allreduces = 0
         """The number of the script's all-reduces in all steps."""
         self.norms = Norms()
-        self.divisor = Divisor()
+        self.scaling = Scaling()
         self.turns = turns or Turns()
         self.updates = Updates(self)
         self.has_lanes = False
@@ -160,7 +160,7 @@ class Passes:
         """The value of `num_begun` when the latest real batch was drawn."""
         self._fillers: list[bool] = []
         """For each batch that `turn_to_next_batch` has not reached, whether it must get no gradient."""
-        self.shares: dict[str, tuple[int, bool]] = {}
+        self.weights: dict[str, tuple[int, bool]] = {}
         """For each loader of this step, this rank's weight, and whether the ranks' weights differ."""
         self.stands_in = self.is_muted
         """Whether the current batch is a filler whose samples do not count.
@@ -329,9 +329,9 @@ class Passes:
         if self.is_muted:
             loss.register_hook(torch.zeros_like)  # type: ignore[no-untyped-call]
 
-    def note_share(self, loader: str, weight: int, *, is_uneven: bool) -> None:
+    def note_weight(self, loader: str, weight: int, *, is_uneven: bool) -> None:
         """Record the weight that this rank's batches from one loader have in this step."""
-        self.shares[loader] = weight, is_uneven
+        self.weights[loader] = weight, is_uneven
 
     def begin_forward(self, *, accumulates: bool) -> None:
         """Record a training forward pass; `accumulates` means that the script has disabled averaging."""

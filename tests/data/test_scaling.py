@@ -5,10 +5,11 @@ import copy
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import ftkit
-from ftkit.runtime.step import divisor
+from ftkit.runtime.step import scaling
 from tests.algorithms.conftest import replicas
 from tests.support.planned import ROWS, among, assert_equal
 
@@ -29,6 +30,15 @@ def one_pass(first, _, batch):
 def two_passes(first, _, batch):
     first(batch).square().mean().backward()
     first(2 * batch).mean().backward()
+
+
+def nested_passes(first, _, batch):
+    a, b = batch.clone().requires_grad_(), (2 * batch).requires_grad_()
+    (checkpoint(first, a, use_reentrant=True) * checkpoint(first, b, use_reentrant=True)).mean().backward()
+
+
+def one_nested_pass(first, _, batch):
+    (first(batch) * checkpoint(first, (2 * batch).requires_grad_(), use_reentrant=True)).mean().backward()
 
 
 def two_models(first, second, batch):
@@ -64,10 +74,12 @@ def first_gradients(replicas, start, body, num_models):
 
 
 @pytest.mark.parametrize("width", [4, 50_000], ids=["a small bucket", "a large bucket"])
-@pytest.mark.parametrize("body", [one_pass, two_passes, two_models, two_models_in_turn])
+@pytest.mark.parametrize(
+    "body", [one_pass, two_passes, nested_passes, one_nested_pass, two_models, two_models_in_turn]
+)
 def test_the_gradients_are_the_mean_over_the_planned_batches(replicas, body, width):
     expected = models(width)
-    found = first_gradients(replicas, expected, body, 1 if body in (one_pass, two_passes) else 2)
+    found = first_gradients(replicas, expected, body, 2 if body in (two_models, two_models_in_turn) else 1)
     for batch in ROWS[:12].split(4):
         body(*expected, batch)
     for own in found:
@@ -76,13 +88,13 @@ def test_the_gradients_are_the_mean_over_the_planned_batches(replicas, body, wid
 
 def test_a_usual_step_multiplies_no_gradient_outside_of_its_bucket(replicas, monkeypatch):
     scaled = []
-    scale = divisor._scale
+    scale = scaling._multiply
 
     def counting(parameters, factor):
         listed = [*parameters]
         scaled.extend(p for p in listed if p.grad is not None and factor != 1)
         scale(listed, factor)
 
-    monkeypatch.setattr(divisor, "_scale", counting)
+    monkeypatch.setattr(scaling, "_multiply", counting)
     assert_equal(*first_gradients(replicas, models(4), one_pass, 1))
     assert not scaled
