@@ -173,8 +173,8 @@ class Pace:
         return [self._ahead, self._per_step, self._length, int(self._rest), self._num_doubted]
 
     def load_state_dict(self, state: list[Any] | None) -> None:
-        """Continue with the counts of a peer or a checkpoint. Earlier releases have stored fewer."""
-        self._ahead, self._per_step, self._length, rest, self._num_doubted = (*(state or (0, 1)), 0, 0, 0)[:5]
+        """Continue with the counts of a peer or a checkpoint."""
+        self._ahead, self._per_step, self._length, rest, self._num_doubted = state or (0, 1, 0, 0, 0)
         self._rest = Rest(rest) or self._rest
         self.abort()
         self.waits = False

@@ -19,6 +19,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from ftkit import migrations
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
@@ -180,7 +181,7 @@ class Prepared:
         self.needs_equal_ranks = False
         self._attributes = ModelAttributes(lambda: self.backed_up)
         runtime.add_feature(self._attributes)
-        # A new part would keep earlier releases from joining, so this one also holds the attributes.
+        # Stored checkpoints name this part after the epoch, which it no longer holds.
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.read_ahead = ReadAhead(passes_of(self.manager))
         runtime.add_feature(self.read_ahead)
@@ -188,14 +189,16 @@ class Prepared:
         runtime.add_feature(self.unread)
 
     def _save_epoch(self) -> dict[str, Any]:
-        return {"ranks": self.manager.settings.group_world_size, "attributes": self._attributes.save()}
+        return migrations.PREPARED.stamp(
+            {"ranks": self.manager.settings.group_world_size, "attributes": self._attributes.save()}
+        )
 
     def _load_epoch(self, state: Any) -> None:
+        state = migrations.PREPARED.read(state)
         if self.needs_equal_ranks:
             check_ranks(self.manager, state)
-        self._attributes.receive(state.get("attributes", {}))
-        if "epoch" in state:  # Older releases kept the position in the loop here.
-            self._loops.move_to({**state, "epoch": state["epoch"] + state["has_ended"]})
+        self._attributes.receive(state["attributes"])
+        self._loops.load_entries(state)
 
     # -- called by the framework -----------------------------------------------------------------------
 
@@ -282,13 +285,16 @@ class Prepared:
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
         data = [loader.batches.state_dict() for loader in self._loaders]
-        return {"manager": self.manager.state_dict(), "data": data} | self._loops.position_for_framework()
+        return migrations.PREPARED_POSITION.stamp(
+            {"manager": self.manager.state_dict(), "data": data} | self._loops.position_for_framework()
+        )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint; call this before the first step."""
+        state = migrations.PREPARED_POSITION.read(state)
         self.manager.load_state_dict(state["manager"])
         self._loops.move_to(state)
-        self._places = [{"epoch": state["epoch"], **place} for place in state["data"]]  # old states lack it
+        self._places = state["data"]
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)
 

@@ -42,8 +42,6 @@ class PlannedBatch(Feature):
             settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
         )
         """Whether the setting is on, and a step may lack one of the planned replicas."""
-        self.shares_logs = self.may_lack
-        """Whether the adapters exchange their logged values."""
         self.in_part = False
         """Whether a part is running in such a job."""
         self.in_trial = False
