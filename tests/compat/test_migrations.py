@@ -1,11 +1,14 @@
 """Each stored part has a version. An earlier one is converted, and a later one is refused by name."""
 
+import shutil
+
 import pytest
 
 import ftkit
 from ftkit import migrations
 from ftkit.errors import CheckpointTooNew
 from ftkit.migrations import VERSION, Format
+from tests.compat.programs import KINDS
 from tests.support.edited_script import Script
 
 THIRD = Format(
@@ -44,6 +47,38 @@ def test_a_checkpoint_with_a_later_part_is_refused_and_kept(name, tmp_path, monk
     with pytest.raises(CheckpointTooNew, match=f"{getattr(migrations, name).name} is stored in .*upgrade"):
         Script().train(tmp_path, 3, accept_changes=True)
     assert files_of(tmp_path) == stored
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # the frameworks give advice on workers and devices
+@pytest.mark.parametrize(
+    ("kind", "name", "directory"),
+    [
+        ("lightning", "TRAINER_POSITION", ""),
+        ("transformers", "TRAINER_POSITION", ""),
+        ("fabric", "PREPARED_POSITION", ""),
+        ("accelerate", "PREPARED_POSITION", ""),
+        ("diloco", "LOCAL_TRAINING", ""),
+        ("lightning", "LIGHTNING", "stored"),
+        ("transformers", "TRANSFORMERS", "stored"),
+        ("accelerate", "PREPARED", "stored"),
+        ("diloco", "LOCAL_TRAINING", "stored"),
+    ],
+)
+def test_a_program_refuses_a_later_part(kind, name, directory, tmp_path, monkeypatch, etcd_url, job):
+    """Without a `checkpoint_dir`, the program loads its own checkpoint, which bypasses ftkit's store."""
+    monkeypatch.chdir(tmp_path)
+    settings = {"ETCD": etcd_url, "JOB": job, "REPLICA_ID": "a"}
+    for setting, value in (settings | {"CHECKPOINT_DIR": directory, "ACCEPT_CHANGES": "1"}).items():
+        monkeypatch.setenv(f"FTKIT_{setting}", value)
+    with monkeypatch.context() as patch:
+        as_in_a_later_release(patch, name)
+        KINDS[kind](tmp_path / "checkpoint", resume=False)
+    monkeypatch.setenv("FTKIT_JOB", f"{job}-resumed")  # Otherwise this is the process's second training.
+    if directory:
+        monkeypatch.setenv("FTKIT_CHECKPOINT_DIR", shutil.copytree(directory, "copy"))
+    with pytest.raises(CheckpointTooNew, match=f"{getattr(migrations, name).name} is stored in"):
+        KINDS[kind](tmp_path / "checkpoint", resume=not directory)
 
 
 def test_the_manager_refuses_a_later_state_from_the_script():
