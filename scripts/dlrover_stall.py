@@ -16,6 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from ftkit.lab.job import find_script
 from scripts.bench.comparison.accounting import read_commits
 from scripts.bench.comparison.one_group import saving
 from scripts.bench.goodput import BATCH_SIZE, MODEL
@@ -48,7 +49,7 @@ def main() -> None:
         flags = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": 1000, "state_mib": 512, "spares": 0}
         flags |= {"workload": "padded:Padded", "storage_mib_s": 0, "journal": str(journal)}
         torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-        words = ["--nproc-per-node=2", __file__, json.dumps({**flags, "scripts": str(Path(__file__).parent)})]
+        words = ["--nproc-per-node=2", __file__, json.dumps({**flags, "scripts": str(find_script().parent)})]
         subprocess.run([sys.executable, *torchrun, *words], stdout=sys.stderr, check=True)
         print(json.dumps(saving([commit for commit in read_commits(journal) if commit.step >= 5], EVERY)))
 

@@ -42,10 +42,10 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from loss_chart import LINES, Curve, as_svg
-from tiny_lm import LanguageModel, Windows, read_text
 from torch.utils.data import DataLoader, DistributedSampler, Subset
 
 import ftkit
+from examples.tiny_lm import LanguageModel, Windows, read_text
 from ftkit.etcd.embedded import Embedded
 from ftkit.lab.job import PATIENCE_S
 from scripts.bench.comparison import trace
