@@ -1,18 +1,24 @@
-"""Remove stray quotes and whitespace from environment variables, and find unknown `FTKIT_` variables.
+"""Remove stray quotes and whitespace from environment variables, and find mistaken `FTKIT_` variables.
 
 A shell removes the quotes in `FTKIT_JOB="llm-7"`, but `docker run --env-file` and `kubectl --from-env-file`
-keep them. An env file that was written on Windows also adds carriage returns and a byte order mark. The
-module performs no I/O: the caller passes the environment.
+keep them. An env file that was written on Windows also adds carriage returns and a byte order mark.
 """
 
 from __future__ import annotations
 
 import difflib
+import logging
+import re
 from collections.abc import Collection, Mapping
 
 from ftkit.config.values import trim, unquote
 
+logger = logging.getLogger(__name__)
+
 PREFIX = "FTKIT_"
+COMMENT = re.compile(r"\s#")
+_OF_KUBERNETES = re.compile(r"_SERVICE_(HOST|PORT)|_PORT_\d+_(TCP|UDP)|^FTKIT_ETCD_PORT$")
+"""Kubernetes gives each pod such variables for a service with a name like `ftkit-etcd`."""
 
 
 def cleaned(environ: Mapping[str, str]) -> dict[str, str]:
@@ -24,31 +30,36 @@ def cleaned(environ: Mapping[str, str]) -> dict[str, str]:
     return padded | {name: unquote(text) for name, text in environ.items() if trim(name) == name}
 
 
-def unknown_variables(
-    environ: Mapping[str, str], settings: Collection[str], own: Collection[str]
-) -> list[str]:
-    """Return a warning message for each `FTKIT_` environment variable that ftkit does not know.
+def mistakes(environ: Mapping[str, str], settings: Mapping[str, bool], own: Collection[str]) -> list[str]:
+    """Name each variable that was meant for a setting, but would be ignored or misread. Warn of other ones.
 
-    The known names are `settings` (the variables of settings) and `own` (ftkit's other variables). The
-    messages never contain a value, since an unknown variable may hold a password.
+    `settings` says for each setting's variable whether it is secret, and `own` has ftkit's other variables.
+    No message contains a value, since an unknown variable may hold a password.
     """
-    messages = []
-    for name in environ:
-        if name.upper().startswith(PREFIX) and name not in settings and name not in own:
+    found = []
+    for padded, text in environ.items():
+        name = trim(padded)
+        if name in settings:
+            if not settings[name] and COMMENT.search(trim(text)) and unquote(text) == trim(text):
+                found.append(
+                    f"{name} seems to end in a comment, which an env file leaves in the value; move the "
+                    "comment to a line of its own, or enclose a value with ' #' in quotes"
+                )
+        elif exported := re.match(rf"export\s+({PREFIX}\w+)", name):
+            found.append(f"`export` is a part of the name of {exported[1]}; remove it from the env file")
+        elif name.upper().startswith(PREFIX) and name not in own and not _OF_KUBERNETES.search(name):
             word = name.split()[0]  # A line without `=` in an env file puts the value into the name.
-            meant = _closest(word.upper(), settings)
-            advice = f"did you mean {meant}?" if meant else "the variable is ignored"
-            messages.append(f"there is no setting {word}; {advice}")
-    return messages
+            if meant := _misspelt(word.upper(), settings):
+                found.append(f"there is no setting {word}; did you mean {meant}? Correct or unset it")
+            else:
+                within = [one for one in settings if f"_{one.removeprefix(PREFIX)}_" in f"{word.upper()}_"]
+                advice = f"did you mean {max(within, key=len)}?" if within else "the variable is ignored"
+                logger.warning("there is no setting %s; %s", word, advice)
+    return found
 
 
-def _closest(variable: str, settings: Collection[str]) -> str:
-    """Return the known variable that the user probably meant by `variable`, or "" if there is none.
-
-    A known variable matches if its name is spelled similarly, or if `variable` is that name plus extra words.
-    """
-    name = variable.removeprefix(PREFIX)
+def _misspelt(variable: str, settings: Collection[str]) -> str:
+    """Return the known variable whose name is spelled almost like `variable`, or "" if there is none."""
     names = [setting.removeprefix(PREFIX) for setting in settings]
-    close = difflib.get_close_matches(name, names, n=1, cutoff=0.8)
-    close = close or sorted((known for known in names if f"_{known}_" in f"_{name}_"), key=len, reverse=True)
+    close = difflib.get_close_matches(variable.removeprefix(PREFIX), names, n=1, cutoff=0.8)
     return PREFIX + close[0] if close else ""

@@ -20,7 +20,7 @@ from typing import Any
 from ftkit.config import values
 from ftkit.config.addresses import GLOO_INTERFACES, AddressRule
 from ftkit.config.checks import clashes
-from ftkit.config.environment import cleaned, unknown_variables
+from ftkit.config.environment import COMMENT, cleaned, mistakes
 from ftkit.config.run import DERIVED_NAME, LAUNCH_TIME, RUN_TIME, resumable, run_of
 from ftkit.config.values import Reader
 from ftkit.core.hang import SECTION_TIMEOUTS
@@ -40,6 +40,8 @@ KEEPER_AHEAD = "FTKIT_KEEPER_AHEAD"
 """The variable with which a launcher tells `import ftkit` to start the keeper's process."""
 DEBUG = "FTKIT_DEBUG"
 """The variable that makes the `ftkit` command show tracebacks and debug logs."""
+MOST_PLANNED = 1 << 20
+"""The largest plan. Every rank lists all slots of each draw."""
 FORCED = "FTKIT_FORCED"
 """The variable with a JSON object of settings that override even the script's arguments; null is the default.
 
@@ -313,7 +315,7 @@ class Settings:
     planned_world_size: int | None = _setting(
         "the number of ranks whose batches each step trains on, so that the job trains the same model on any "
         "number of machines; this turns on `planned_batch`, and replicas beyond the plan wait as spares",
-        values.whole(1),
+        values.whole(1, MOST_PLANNED),
         shown="with `planned_batch`, the checkpoint's plan, or else the ranks of `expected_replicas`",
     )
     replicated_ranks: bool | None = _setting(
@@ -411,12 +413,11 @@ class Settings:
         An argument that is None counts as omitted. If any settings are invalid, raise a single `ConfigError`
         that lists all problems.
         """
-        environ = cleaned(os.environ if environ is None else environ)
+        environ = os.environ if environ is None else environ
         problems = [values.unknown(name, _BY_NAME) for name in explicit if name not in _BY_NAME]
-        variables = [field.variables[0] for field in FIELDS]
         own = (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, DERIVED_NAME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG, FORCED)
-        for message in unknown_variables(environ, variables, own):
-            logger.warning("%s", message)
+        problems += mistakes(environ, {field.variables[0]: field.secret for field in FIELDS}, own)
+        environ = cleaned(environ)
         found: dict[str, Any] = {}
         origin: dict[str, str] = {}
         for field in FIELDS:
@@ -706,7 +707,9 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
         if name not in _BY_NAME:
             raise ConfigError(values.unknown(name, _BY_NAME))
         if value is not None:
-            texts[f"FTKIT_{name.upper()}"] = values.write(value)
+            text = values.write(value)
+            quote = "" if _BY_NAME[name].secret or not COMMENT.search(text) else "'" if '"' in text else '"'
+            texts[f"FTKIT_{name.upper()}"] = f"{quote}{text}{quote}"
     return texts
 
 

@@ -350,13 +350,11 @@ def test_a_replaced_setting_is_checked_again():
         settings.replace(outage_grace=100)
 
 
-def test_a_misspelled_variable_is_reported_and_others_are_ignored(caplog):
-    """FTKIT_MIN_REPLICA would otherwise be silently ignored."""
+def test_a_misspelled_variable_is_refused_and_others_are_ignored(caplog):
     others = {"FTKIT_LAUNCH_NEWS": "x", "FTKIT_REPLICA_INDEX": "1", "FTKIT_DEBUG": "1", "FTKIT_JOB": "j"}
-    resolve({"FTKIT_MIN_REPLICA": "2", **others})
-    assert [record.getMessage() for record in caplog.records] == [
-        "there is no setting FTKIT_MIN_REPLICA; did you mean FTKIT_MIN_REPLICAS?"
-    ]
+    with pytest.raises(ConfigError, match=r"^there is no setting FTKIT_MIN_REPLICA; did you mean \w+S\?"):
+        resolve({"FTKIT_MIN_REPLICA": "2", **others})
+    assert not caplog.records
 
 
 def test_settings_cannot_be_changed_in_place():

@@ -87,7 +87,6 @@ def test_a_switch_may_be_a_word(text, meant, monkeypatch):
     [
         ("FTKIT_JOB_NAME", "did you mean FTKIT_JOB?"),
         ("FTKIT_AUTH_TOKEN", "did you mean FTKIT_TOKEN?"),
-        ("ftkit_timeout", "did you mean FTKIT_TIMEOUT?"),
         ("FTKIT_COLOUR", "the variable is ignored"),
     ],
 )
@@ -130,3 +129,32 @@ def test_the_compose_file_passes_on_every_setting():
         passed = compose["services"][service]["environment"]
         for name in {field.variables[0] for field in FIELDS} - {"FTKIT_REPLICA_ID"}:
             assert passed[name].startswith(f"${{{name}:-")
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("ftkit_timeout=hunter2", "did you mean FTKIT_TIMEOUT"),
+        ("FTKIT_CHECKPOINTS_DIR=hunter2", "did you mean FTKIT_CHECKPOINT_DIR"),
+        ("FTKIT_TOKEN hunter2=", "there is no setting FTKIT_TOKEN"),
+        ("export FTKIT_TOKEN=hunter2", "`export` is a part of the name of FTKIT_TOKEN"),
+        ("FTKIT_CHECKPOINT_DIR=/mnt/hunter2 # shared", "FTKIT_CHECKPOINT_DIR seems to end in a comment"),
+        ('FTKIT_CHECKPOINT_DIR="/mnt/hunter2"  # shared\r', "FTKIT_CHECKPOINT_DIR seems to end in a comment"),
+        ("FTKIT_PLANNED_WORLD_SIZE=1000000000", "at most 1048576"),
+    ],
+)
+def test_a_line_that_would_be_ignored_or_misread_is_refused(line, words):
+    with pytest.raises(ConfigError, match=words) as refusal:
+        Settings.resolve(dict([line.split("=", 1)]))
+    assert "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("folder", ["/mnt/run #3", '/mnt/"run" #3', "/mnt/run#3"])
+def test_a_launcher_can_hand_down_a_folder_that_looks_like_a_comment(folder):
+    assert Settings.resolve(config.as_variables({"checkpoint_dir": folder})).checkpoint_dir == folder
+
+
+def test_the_variables_of_a_kubernetes_service_are_no_mistake(caplog):
+    names = ("FTKIT_ETCD_PORT", "FTKIT_ETCD_SERVICE_HOST", "FTKIT_ETCD_PORT_2379_TCP_ADDR")
+    Settings.resolve(dict.fromkeys(names, "10.0.0.7"))
+    assert not caplog.messages
