@@ -297,12 +297,18 @@ def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:
             return msgspec.json.decode(raw, type=kind)
         content = msgspec.json.decode(raw, type=dict[str, Any])
         version = content.get("format")
-        if type(version) is int and version > FORMAT:
+        stored = content.pop("checksum", None)
+        # If the checksum fits this release's number, the file's own number is damaged.
+        if (
+            type(version) is int
+            and version > FORMAT
+            and stored != checksum(_compact(content | {"format": FORMAT}))
+        ):
             raise CheckpointTooNew(
                 f"{path} has format version {version}, but this release of ftkit reads only versions up to "
                 f"{FORMAT}; upgrade ftkit"
             )
-        if content.pop("checksum", None) != checksum(_compact(content)):
+        if stored != checksum(_compact(content)):
             raise CheckpointDamaged(f"{path} does not match its checksum")
         return msgspec.convert(content, kind)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:

@@ -248,6 +248,13 @@ def test_retention_spares_another_attempt_of_the_same_step(store):
     assert not store.commit(*pending).problem
 
 
+def test_a_flipped_bit_in_the_format_number_is_damage(store, tmp_path):
+    save(store, weights(1), 1)
+    manifest = tmp_path / save(store, weights(2), 2).name / "manifest.json"
+    manifest.write_text(manifest.read_text().replace('{"format":1,', '{"format":3,'))
+    assert resume(store)[0] == 1
+
+
 def test_a_newer_format_is_neither_skipped_nor_deleted(store, tmp_path):
     save(store, weights(1), 1)
     (tmp_path / save(store, weights(2), 2).name / "manifest.json").write_text('{"format": 2}')
