@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import random
 import re
 import threading
 import time
@@ -14,6 +15,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 
 ADDRESS = "169.254.169.254"
@@ -49,6 +51,8 @@ class Notices:
         self._token = self._name = self._date = ""
         self._timeout_s = 130.0 if provider == "azure" else 2.0  # Its first answer may take two minutes.
         self._renews_at = 0.0
+        self._num_waits = 1
+        """How many intervals precede the next poll. Launchers that share a machine must not retry in step."""
         self._calm_at = -math.inf
         """When the last poll began that found no preemption."""
         self._unscheduled_at = math.inf
@@ -90,14 +94,17 @@ class Notices:
                     why = str(error) if isinstance(error, OSError) else "the answer is malformed"
                     self._say(f"cannot read the preemption notices of {self.provider} ({why}); retrying")
                 works = False
-                self._token = ""
-                self._name = ""
-            self._over.wait(POLL_S)
+                if self._num_waits == 1:  # Asking for them again would add to the load.
+                    self._token = self._name = ""
+            self._over.wait(POLL_S * self._num_waits)
+            self._num_waits = 1
 
     def _ask(self, path: str, headers: dict[str, str], method: str = "GET") -> str:
         with closing(HTTPConnection(ADDRESS, timeout=self._timeout_s)) as connection:
             connection.request(method, path, headers=headers)
             response = connection.getresponse()
+            if response.status == HTTPStatus.TOO_MANY_REQUESTS:  # Azure answers five per second and machine.
+                self._num_waits = random.SystemRandom().randint(2, 4)
             if response.status != 200:
                 kind = FileNotFoundError if response.status == 404 else ConnectionError
                 raise kind(f"{path} has answered with status {response.status}")

@@ -24,7 +24,7 @@ from typing import IO
 
 import msgspec
 
-from ftkit.config import Settings
+from ftkit.config import Settings, child_environment
 from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.etcd import metrics
 from ftkit.etcd.login import login_file, require_login
@@ -34,6 +34,8 @@ from ftkit.etcd.settings import EtcdSettings
 from transport.threads import start_daemon
 
 PORT_S = 30.0
+_FLAG = re.compile("ETCD_(?!UNSUPPORTED_ARCH)")
+"""The variables that etcd would read as flags. It exits if one clashes with ftkit's own flags."""
 _PEER_SOCKET = "localhost:0"
 """The name of a private server's socket for peers, which no password protects. etcd demands this form."""
 _OLDEST = (3, 4)
@@ -160,6 +162,7 @@ class EtcdServer:
             self.process = subprocess.Popen(
                 self._command(),
                 cwd=self.data_dir if self.is_private else None,
+                env={name: text for name, text in child_environment().items() if not _FLAG.match(name)},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

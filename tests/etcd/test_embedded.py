@@ -53,6 +53,14 @@ def test_users_share_one_server_until_the_last_one_leaves() -> None:
 
 
 @pytest.mark.usefixtures("own_folder")
+def test_the_users_etcd_variables_do_not_reach_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ETCD_NAME", "theirs")
+    monkeypatch.setenv("ETCD_VERSION", "v3.5.9")
+    with Embedded() as embedded, Etcd(EtcdSettings(endpoints=embedded.endpoints)) as etcd:
+        etcd.put("/x", b"1")
+        assert etcd.get("/x") is not None
+
+
 def test_two_concurrent_users_get_the_same_server() -> None:
     found: list[tuple[str, ...]] = []
     barrier = threading.Barrier(2)

@@ -121,6 +121,23 @@ def test_a_failing_service_is_no_notice_and_hides_none(cloud, provider, notice_s
         assert notice_s - 15 < wait_until(notices.take) <= notice_s
 
 
+def test_a_launcher_that_azure_throttles_waits_longer_and_keeps_the_machines_name(cloud, monkeypatch):
+    notices, paths, waits = Notices("azure", lambda _: None), [], []
+    ask = notices._ask
+    monkeypatch.setattr(notices, "_ask", lambda path, *rest: paths.append(path) or ask(path, *rest))
+
+    def wait(seconds):
+        waits.append(seconds)
+        cloud.fault = (429, "") if len(waits) == 1 else None
+        if len(waits) == 3:
+            notices._over.set()
+
+    monkeypatch.setattr(notices._over, "wait", wait)
+    notices._watch(notices._azure)
+    assert waits[0] == waits[2] < waits[1]
+    assert sum("compute/name" in path for path in paths) == 1
+
+
 def test_a_reboot_that_has_preceded_this_start_is_no_notice_but_the_next_one_is(cloud):
     """Otherwise each start would exit for ten minutes, and systemd would give up."""
     cloud.started = ["Reboot"]
