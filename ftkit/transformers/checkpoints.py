@@ -167,8 +167,4 @@ def read_position(folder: Path) -> dict[str, Any] | None:
     Return None if the checkpoint was written without ftkit.
     """
     path = folder / _POSITION
-    return (
-        migrations.TRAINER_POSITION.read(json.loads(path.read_text(encoding="utf-8")))
-        if path.exists()
-        else None
-    )
+    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else None

@@ -15,6 +15,7 @@ from typing import Any
 
 from transformers import DefaultFlowCallback
 
+from ftkit import migrations
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
@@ -191,6 +192,7 @@ class TrainCall:
             self._failure.clear()
             # A checkpoint that was written without ftkit has no position, but must not count as step 0.
             position = self._position or {"manager": {"step": trainer.state.global_step}, "data": None}
+            position = migrations.TRAINER_POSITION.read(position)
             manager.load_state_dict(position["manager"])
             if position["data"] and self._resumes_data:
                 self._loader.batches.load_state_dict(position["data"])
