@@ -192,7 +192,7 @@ class TestConfig:
             ({"group_world_size": 4}, "group_world_size is 4 here"),
             ({"digest_every": 0}, "digest_every is 0 here and 50 in the job"),
             ({"planned_batch": True, "policy": Policy(max_replicas=2)}, "planned_batch is set here but not"),
-            ({"token": "t"}, "keeps its token in etcd"),
+            ({"token": "t"}, "token differs"),
             ({"fingerprint": "g", "layout": ("w 1", "b 2")}, "b 2 here, no such tensor in the job"),
             ({"fingerprint": "g", "layout": ()}, "fingerprint"),
         ],
