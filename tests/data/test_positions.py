@@ -6,6 +6,7 @@ import torch
 from torch.utils.data import ChainDataset, DataLoader, Sampler
 
 from ftkit.data.positions import OwnPositions, parts_of
+from ftkit.migrations import BATCHES
 from tests.data.jobs import Script
 from tests.support.seeking import Seeking
 
@@ -38,7 +39,7 @@ class Mixture(Seeking):
 def test_only_a_state_that_reading_does_not_change_is_loaded(tmp_path, monkeypatch, kind, first, is_released):
     if is_released:
         load = OwnPositions.load
-        monkeypatch.setattr(OwnPositions, "load", lambda self, _: load(self, {}))
+        monkeypatch.setattr(OwnPositions, "load", lambda self, _: load(self, BATCHES.read({}, None)))
     seen = []
     for stop, start in ((2, first), (None, 0)):
         stream = kind()
