@@ -26,6 +26,7 @@ def test_the_example_is_short_and_uses_public_names_only():
 
 
 @needs_ignite
+@pytest.mark.usefixtures("changed_command")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("accumulate", "saved_at"),

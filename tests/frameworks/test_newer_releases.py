@@ -38,8 +38,11 @@ def unchecked(project, used):
     return {*re.findall(r"\b_[a-zA-Z]\w*", used)} - {*re.findall(r"\w+", f"{tables} {[*UNCHECKED.values()]}")}
 
 
-@pytest.mark.parametrize("file", ["../transport/torch_inside.py", *sorted(DEDICATED)])
+@pytest.mark.parametrize(
+    "file", ["../transport/torch_inside.py", *sorted(DEDICATED - {"portcheck/torch_inside.py"})]
+)
 def test_each_private_name_of_torch_that_a_training_uses_is_checked(file):
+    """The port check is a tool, whose names must not refuse a training."""
     assert not unchecked("torch", " ".join(private_uses((FTKIT / file).read_text(encoding="utf-8"))))
 
 
