@@ -260,7 +260,6 @@ class Batches(LoaderProxy):
         """Return this rank's own batch of the next draw."""
         if (drawn := self.draw()) is None:
             raise StopIteration
-        self._follow(drawn)
         return drawn.batch
 
     def draw(self) -> Drawn | None:
@@ -275,6 +274,7 @@ class Batches(LoaderProxy):
             if drawn := self._draw_from_lanes(lanes) if lanes else self._draw_from_epoch():
                 self.index = drawn.draw.start.index
                 self.stands_in = drawn.parts[-1].is_filler
+                self._follow(drawn)
                 return drawn
         self.end_loop()
         return None

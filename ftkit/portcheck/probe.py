@@ -16,6 +16,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sized
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -107,8 +108,8 @@ class Probe(UpdateRecorder, Feature):
         super().install()
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
-        surround(Batches, "__next__", self._draw)
-        surround(DataLoader, "__next__", self._draw)
+        surround(Batches, "draw", partial(self._draw, lambda drawn: drawn and drawn.batch))
+        surround(DataLoader, "__next__", partial(self._draw, lambda batch: batch))
         surround(logging.Logger, "warning", self._warn)
         for owner, name, field in (
             (DistributedSampler, "__next__", "num_draws"),
@@ -154,13 +155,16 @@ class Probe(UpdateRecorder, Feature):
                 _wait((self._folder / "return").exists)
         original(driver)
 
-    def _draw(self, original: Callable[..., Any], loader: object) -> Any:
+    def _draw(self, batch_of: Callable[[Any], Any], original: Callable[..., Any], loader: object) -> Any:
         self.update.num_draws += 1
-        batch = self.draw_prepared(original, loader)
-        if self.plan.kind in (RunKind.UNDISTURBED, RunKind.AWAY):
-            with self.reading("the samples of some batches"):
-                self.update.dealt += samples_of(batch)
-        return batch
+        before = self.num_indexed
+        drawn = original(loader)
+        if (batch := batch_of(drawn)) is not None:
+            self.note_prepared(loader, batch, before)
+            if self.plan.kind in (RunKind.UNDISTURBED, RunKind.AWAY):
+                with self.reading("the samples of some batches"):
+                    self.update.dealt += samples_of(batch)
+        return drawn
 
     def _warn(
         self, original: Callable[..., None], logger: logging.Logger, msg: Any, *args: Any, **kwargs: Any

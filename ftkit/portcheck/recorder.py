@@ -58,7 +58,7 @@ class UpdateRecorder:
         """The record of the next update."""
         self.open_files = OpenFiles()
         self._wrappers = Wrappers(samples_of, self._seed)
-        self._num_indexed = 0
+        self.num_indexed = 0
         """How many batches of map-style datasets torch's loaders have yielded."""
         self._indexed: WeakSet[object] = WeakSet()
         """The prepared loaders that have read such batches."""
@@ -178,19 +178,17 @@ class UpdateRecorder:
             replayed = None if update.batch else self.plan.seeds.get(update.index, {}).get(update.process)
             GENERATORS.seed((update.index, len(update.batch)), exactly=replayed)
 
-    def draw_prepared(self, draw: Callable[[object], object], loader: object) -> object:
-        """Draw a prepared loader's batch, and seed the generators as after a draw of the unported script.
+    def note_prepared(self, loader: object, batch: object, before: int) -> None:
+        """Seed the generators after a prepared loader's draw, as after a draw of the unported script.
 
-        ftkit may have loaded the batch earlier, or with a private copy of the generators.
+        ftkit may have loaded the batch earlier, or with a private copy of the generators. `before` is the
+        value of `num_indexed` before the draw.
         """
-        before = self._num_indexed
-        batch = draw(loader)
-        if self._num_indexed > before:
+        if self.num_indexed > before:
             self._indexed.add(loader)
         if loader in self._indexed:
             self._seed()
             self._wrappers.seed(batch)
-        return batch
 
     def _on_batch(self, batch: object, is_indexed: bool) -> None:
         if batch is not None:
@@ -199,7 +197,7 @@ class UpdateRecorder:
             self.update.is_indexed |= torch.is_grad_enabled()
             self._seed()
             if batch is not None:
-                self._num_indexed += 1
+                self.num_indexed += 1
                 self._wrappers.seed(batch)
 
     @contextmanager

@@ -47,5 +47,6 @@ def test_a_script_draws_the_same_noise_if_its_loader_has_private_generators(tmp_
             return next(loader)
 
     for noise in usual:
-        recorder.draw_prepared(draw, batches)
+        before = recorder.num_indexed
+        recorder.note_prepared(batches, draw(batches), before)
         assert torch.rand(()).item() == noise

@@ -19,7 +19,13 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> threading.Semaphore:
     """Count the looks of a watchdog whose calm sleep is far longer than any wait of a test."""
     counter = threading.Semaphore(0)
     monkeypatch.setattr(watchdog, "CALM_S", 100.0)
-    monkeypatch.setattr(watchdog.Watchdog, "_end_with_group", lambda _: counter.release())
+    earlier = set(threading.enumerate())  # Other tests may have left the watchdog of an open manager.
+
+    def look(_: object) -> None:
+        if threading.current_thread() not in earlier:
+            counter.release()
+
+    monkeypatch.setattr(watchdog.Watchdog, "_end_with_group", look)
     return counter
 
 
