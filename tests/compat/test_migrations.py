@@ -1,6 +1,7 @@
 """Each stored part has a version. An earlier one is converted, and a later one is refused by name."""
 
 import shutil
+import threading
 
 import pytest
 
@@ -49,6 +50,28 @@ def test_a_checkpoint_with_a_later_part_is_refused_and_kept(name, tmp_path, monk
     assert files_of(tmp_path) == stored
 
 
+@pytest.fixture
+def closes_managers(monkeypatch):
+    """Shut down the managers of a refused program, which would otherwise end only with its process."""
+    earlier = set(threading.enumerate())
+    managers, create = [], ftkit.Manager.__init__
+
+    def record(self, *args, **kwargs):
+        create(self, *args, **kwargs)
+        managers.append(self)
+
+    monkeypatch.setattr(ftkit.Manager, "__init__", record)
+    yield
+    for manager in managers:
+        manager.__exit__(CheckpointTooNew, CheckpointTooNew(), None)
+    assert not [
+        thread
+        for thread in threading.enumerate()
+        if thread.name == "ftkit-watchdog" and thread not in earlier
+    ]
+
+
+@pytest.mark.usefixtures("closes_managers")
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # the frameworks give advice on workers and devices
 @pytest.mark.parametrize(
