@@ -16,6 +16,7 @@ from ftkit.config import Settings
 from ftkit.config.run import resumable, run_of
 from ftkit.core import experiment as rule
 from ftkit.core.model import Finished
+from ftkit.runtime import own_files
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state import trainings
 from ftkit.runtime.state.declaration import declare
@@ -35,6 +36,8 @@ def _identity(variables, arguments, host, config):
         mock.patch("socket.gethostname", return_value=host),
         # The trainer is a new process, whatever managers earlier tests have ended in this one.
         mock.patch.multiple(trainings, _counts=Counter(), _first_configs={}, _interrupted={}),
+        # It has none of this process's thousands of modules either.
+        mock.patch.object(own_files, "_own_modules", return_value={}),
     ):
         settings = Settings.resolve(None, bind="127.0.0.1")
         declaration = config and declare(dict(config), EXCLUDED)
