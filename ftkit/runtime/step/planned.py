@@ -38,6 +38,8 @@ class PlannedBatch(Feature):
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.is_on = settings is not None and settings.planned_batch
+        self.shrinks = not self.is_on
+        """Whether the job trains on a smaller batch while a replica is absent."""
         self.may_lack = (
             settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
         )
