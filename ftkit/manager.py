@@ -53,6 +53,7 @@ from ftkit.runtime.state.registry import Load, Save, StateRegistry
 from ftkit.runtime.step.channel import BARRIER
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.passes import Passes
+from ftkit.runtime.step.refusals import Refusals
 from ftkit.runtime.stored_writer import StoredWriter
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
@@ -602,6 +603,7 @@ class Manager:
         No fault changes it, so use it for learning rates and budgets. As under torchrun, it also counts ranks
         that share a batch. It assumes that all groups are as large as this one.
         """
+        self._engine.world_size_check.note_request()
         return self.planned_replicas() * self.settings.group_world_size
 
     def participating_rank(self) -> int:
@@ -965,6 +967,11 @@ def adapter_interface(manager: Manager) -> AdapterInterface:
 def passes_of(manager: Manager) -> Passes:
     """Return the record in which wrappers, loaders and adapters tell each other of batches and passes."""
     return manager._engine.step.passes
+
+
+def refusals_of(manager: Manager) -> Refusals:
+    """Return the object through which a check stops the job."""
+    return manager._engine.step.refusals
 
 
 def state_of(manager: Manager) -> StateRegistry:

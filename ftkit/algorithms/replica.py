@@ -357,6 +357,8 @@ class Replica:
             if self._outer is not None and backward_id() == OUTSIDE:  # An exception has ended that pass.
                 self._outer = None
             self.buffers.adopt()
+            if not torch.is_grad_enabled():
+                self._passes.note_evaluation(is_in_training_mode=module.training)
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._runtime.start_step()
                 accumulates = not (self.syncs_gradients and self._fsdp_averages())

@@ -68,7 +68,7 @@ from ftkit.launcher.guardian import die_with_parent
 from ftkit.launcher.spec import command_line
 from ftkit.portcheck.compare import MIN_UPDATES
 from ftkit.portcheck.findings import Finding, Gravity
-from ftkit.portcheck.records import PortRun
+from ftkit.portcheck.records import REFUSED, PortRun
 from ftkit.portcheck.runs import LOG, PortCheck
 from ftkit.telemetry.logs import plain
 
@@ -139,6 +139,7 @@ def run(args: argparse.Namespace) -> int:
     chosen = [name for name in _SETTINGS if getattr(args, name) is not None or is_set(name)]
     num_runs = 0
     warned: set[str] = set()
+    refusals: list[str] = []
     folder = Path(tempfile.mkdtemp(prefix="ftkit-check-port-"))
     with contextlib.ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):  # These must put the script's files back too.
@@ -162,9 +163,12 @@ def run(args: argparse.Namespace) -> int:
         for result, found in check.results(args.steps):
             warnings = [text for kind, text in result.warnings.items() if kind not in warned]
             warned.update(result.warnings)
+            refusals += [text for text in warnings if text.startswith(REFUSED)]
             _report(check, result, found, warnings, as_json=args.json)
             findings += found
             num_runs += 1
+    if refusals and all(finding.verdict is not Gravity.FAILED for finding in findings):
+        findings.append(Finding(Gravity.FAILED, refusals[0]))
     word, code = _outcome(findings)
     if not args.json:
         _summarize(findings, word, num_runs)

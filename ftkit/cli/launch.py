@@ -208,8 +208,6 @@ def run(args: argparse.Namespace) -> int:
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         if shares_gpu(spec, environ):
             say(SHARING)
-        if note := describe_world_size(spec.num_ranks, settings, spec.num_groups):
-            say(note)
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
         return Launcher(context, spec, environ | own, console).run()
 
@@ -261,17 +259,3 @@ def status_command(settings: Settings, url: str) -> str:
     if settings.job != "default" or is_set("job"):
         words += ["--job", settings.job]
     return shlex.join(words)
-
-
-def describe_world_size(ranks: int, settings: Settings, groups: int) -> str:
-    """Say what `WORLD_SIZE` counts if that is not the whole job, and otherwise return an empty string.
-
-    The variable cannot hold the job's size, because `init_process_group` would wait for that many ranks.
-    """
-    planned = settings.planned_world_size or ranks * (settings.expected_replicas or groups)
-    if planned <= ranks:
-        return ""
-    return (
-        f"WORLD_SIZE is {ranks}, because it counts only one replica's ranks. If the script sizes its batch "
-        "or its learning rate by it, use the planned number of ranks instead (manager.planned_world_size)"
-    )

@@ -36,7 +36,6 @@ from ftkit.cli.launch import (
     add_program,
     add_standby,
     add_time_limits,
-    describe_world_size,
     status_command,
 )
 from ftkit.cli.torchrun import Form
@@ -247,8 +246,6 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
             shared[DERIVED_NAME] = STANDALONE if args.standalone else "1"
         if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
-        if note := describe_world_size(spec.num_ranks, settings, spec.num_groups):
-            say(note)
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
         if is_lone and settings.progress_timeout is None:
             say("a job with one replica group has no peer that notices a hang; set --progress-timeout")

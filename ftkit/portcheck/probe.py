@@ -53,6 +53,7 @@ from ftkit.portcheck.records import (
     IN_SETUP,
     LEFT,
     PLAN,
+    REFUSED,
     SAVES,
     STOP,
     TRAINERS,
@@ -70,6 +71,7 @@ from ftkit.runtime.checks.batch_check import IDENTICAL_BATCHES
 from ftkit.runtime.checks.library_check import LibraryCheck
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.step.refusals import Refusals
 from ftkit.runtime.telemetry import TimelineEvent
 from ftkit.telemetry.logs import plain
 
@@ -111,6 +113,8 @@ class Probe(UpdateRecorder, Feature):
         surround(Batches, "draw", partial(self._draw, lambda drawn: drawn and drawn.batch))
         surround(DataLoader, "__next__", partial(self._draw, lambda batch: batch))
         surround(logging.Logger, "warning", self._warn)
+        surround(Refusals, "add", self._refuse)
+        surround(Refusals, "stop", self._refuse)
         for owner, name, field in (
             (DistributedSampler, "__next__", "num_draws"),
             (Manager, "allreduce", "num_collectives"),
@@ -169,16 +173,25 @@ class Probe(UpdateRecorder, Feature):
     def _warn(
         self, original: Callable[..., None], logger: logging.Logger, msg: Any, *args: Any, **kwargs: Any
     ) -> None:
-        """Record a warning of ftkit, even if the script has turned the logs off.
+        """Record a warning of ftkit, even if the script has turned the logs off."""
+        if logger.name.startswith("ftkit."):
+            self._note_warning(msg % args if args else str(msg))
+        original(logger, msg, *args, **kwargs)
+
+    def _refuse(self, _: Callable[..., object], __: Refusals, reason: str) -> bool:
+        """Record a refusal and let the script train on, so that one check finds all of its mistakes."""
+        self._note_warning(REFUSED + reason)
+        return False
+
+    def _note_warning(self, text: str) -> None:
+        """Add a line to the run's warnings.
 
         After the first update, the check gives all processes the same seeds. Random batches are therefore
         identical after a fault, which is not the script's mistake.
         """
-        is_caused = self.plan.kind in _RECOVERIES and msg is IDENTICAL_BATCHES
-        if logger.name.startswith("ftkit.") and not is_caused:
+        if not (self.plan.kind in _RECOVERIES and text.endswith(IDENTICAL_BATCHES)):
             with self._log.with_suffix(".warnings").open("a") as file:
-                file.write(plain(msg % args if args else str(msg)) + "\n")
-        original(logger, msg, *args, **kwargs)
+                file.write(plain(text) + "\n")
 
     def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
         """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""

@@ -26,6 +26,9 @@ that `manager.epochs` or `manager.steps` has run to its end."""
 IN_SETUP = "before it has joined the job, "
 """The beginning of the error of a restarted script that has not reached its loop."""
 
+REFUSED = "a real job would stop, because "
+"""The beginning of a warning that stands for a refusal."""
+
 TRAINERS = ("lightning", "transformers")
 """The adapters whose frameworks own the loop."""
 

@@ -14,10 +14,12 @@ import io
 import os
 import signal
 import sys
+import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from pathlib import Path
 from types import FrameType, TracebackType
 
 from ftkit.config import launch_pipe
@@ -133,6 +135,20 @@ def has_run_to_its_end(script: FrameType | None) -> bool | None:
 def stack() -> list[FrameType]:
     """Return the frames of the calling thread, innermost first."""
     return [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
+
+
+def is_own_file(path: str) -> bool:
+    """Return whether a source file is the user's, and not that of Python, ftkit or an installed package."""
+    libraries = f"{Path(__file__).parents[1]}/", f"{sysconfig.get_path('stdlib')}/", "<frozen"
+    return not (path.startswith(libraries) or "/site-packages/" in path or "/dist-packages/" in path)
+
+
+def script_line(*, within: int | None = None) -> str:
+    """Return the user's running line, as in `train.py:41`, or "". `within` limits the callers."""
+    for frame in stack()[1:][:within]:
+        if is_own_file(frame.f_code.co_filename):
+            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    return ""
 
 
 def failed_exit(frames: Iterable[FrameType]) -> SystemExit | None:

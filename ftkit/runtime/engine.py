@@ -27,6 +27,7 @@ from ftkit.core.model import QuorumMember
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script
 from ftkit.errors import (
+    FINAL_EXIT,
     AlreadyFinished,
     ConfigError,
     FailedAfterTraining,
@@ -46,6 +47,7 @@ from ftkit.process.exit_code import (
     failed_exit,
     has_crashed,
     has_run_to_its_end,
+    replace_exit_code,
     running_script,
     stack,
 )
@@ -70,6 +72,7 @@ from ftkit.runtime.checks.library_check import LibraryCheck
 from ftkit.runtime.checks.rank_check import RankCheck
 from ftkit.runtime.checks.restore_check import RestoreCheck
 from ftkit.runtime.checks.scheduler_check import SchedulerCheck
+from ftkit.runtime.checks.world_size_check import WorldSizeCheck
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.features.arbiter import Arbiter
@@ -294,15 +297,18 @@ class Engine:
         self.plan = StoredPlan(step.quorums)
         features.add(self.copy_ahead, self.rehearsal, self.plan)
         self._batch_check = BatchCheck(
-            self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
+            step, self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
         )
         self._compilations = Compilations(step.rank)
         self.meter = Meter(step.quorums, step.fraction, step.leave, step.passes)
+        self.world_size_check = WorldSizeCheck(
+            step.refusals, lambda: [frame.f_code.co_filename for frame in self.callers]
+        )
         if self.settings.alone:
             features.add_idle(self._batch_check)
         else:
             features.add(self._batch_check, LibraryCheck(step, self.loaders.has_loader, self.state.models))
-            features.add(CollectiveCheck(step, self.state, self.script, self.opened))
+            features.add(CollectiveCheck(step, self.state, self.script, self.opened), self.world_size_check)
         features.add(
             Arbiter(step.rank),
             GradientCheck(step, self.meter),
@@ -342,7 +348,7 @@ class Engine:
             features.add(self.checkpoints.contents.ownership)
             self.opened.callback(saver.stop)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
-            features.add(RankCheck(num_ranks, self._unsharded_weights))
+            features.add(RankCheck(num_ranks, self._unsharded_weights, step.refusals.add))
         self._final_state = FinalState(step, self.state, self.writer, self.checkpoints, self._weights)
         features.add(self._final_state)
         features.add(ResultWarnings(step.quorums.log_event, self.opened))
@@ -612,6 +618,8 @@ class Engine:
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.
                 replica.remove()
             self.opened.close()
+        if ended:
+            self.step.refusals.check_end()
 
     def _stays(self) -> bool:
         """Return whether this peer waits for the writer. Only a launcher promises a restart."""
@@ -679,7 +687,11 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         logger.error("%s", error)
         sys.stdout.flush()
         os._exit(1)  # An exit handler has no other way to change the exit code.
-    engine.leave(ended=bool(ended))
+    try:
+        engine.leave(ended=bool(ended))
+    except ConfigError as error:
+        logger.error("%s", error)
+        replace_exit_code(FINAL_EXIT)
 
 
 def _shut_down_early(reference: weakref.ref[Engine], script: FrameType | None) -> None:

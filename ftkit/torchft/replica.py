@@ -14,7 +14,14 @@ from torch.futures import Future
 from ftkit import manager as ours
 from ftkit.errors import ConfigError
 from ftkit.groups.quantized import Quantize
-from ftkit.manager import allow_other_group, restricted, state_of, wait_for_group, wrapper_interface
+from ftkit.manager import (
+    allow_other_group,
+    refusals_of,
+    restricted,
+    state_of,
+    wait_for_group,
+    wrapper_interface,
+)
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
 from ftkit.telemetry.audible import AboutResult, ResultLogger
@@ -60,6 +67,7 @@ class Manager(ours.Manager):
         self._voters: Sequence[str] = ()
         with meet_at_store(settings) as address:
             super().__init__(**settings | address)
+        refusals_of(self).follows_torchft = True
         allow_other_group(self)  # torchft scripts also pass NCCL to DiLoCo.
         self._timeout = timedelta(seconds=self.settings.timeout)  # torchtitan reads this.
         self._warned: set[str] = set()

@@ -2,6 +2,7 @@
 
 import random
 import threading
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -86,9 +87,9 @@ def test_data_that_may_differ_by_chance_trains_on_with_a_warning(replicas, caplo
 
 
 @pytest.mark.parametrize("stride", [0, 24])
-def test_replicas_that_repeat_a_frameworks_undivided_data_are_told(replicas, caplog, stride):
+def test_replicas_that_repeat_a_frameworks_undivided_data_are_refused(replicas, stride):
     def run(manager, rank):
         next(Batches(manager, DataLoader(Computed(rank, stride), 4), lambda _: None, name="data"))
 
-    replicas(2, run)
-    assert ("ON THE SAME SAMPLES" in caplog.text) == (stride == 0)
+    with nullcontext() if stride else pytest.raises(ConfigError, match="ON THE SAME SAMPLES"):
+        replicas(2, run)

@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import ftkit
 from ftkit.data.batches import Batches
+from ftkit.errors import ConfigError
 from tests.algorithms.conftest import replicas
 from tests.conftest import install_apart
 
@@ -52,8 +54,8 @@ def stepper(manager: ftkit.Manager, loss: torch.nn.Module | None = None) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("groups", "world_size", "warns"), [(2, 1, True), (2, 2, False), (1, 1, False)])
-def test_a_stream_that_is_split_for_one_group_is_named_once(replicas, caplog, groups, world_size, warns):
+@pytest.mark.parametrize(("groups", "world_size", "stops"), [(2, 1, True), (2, 2, False), (1, 1, False)])
+def test_a_stream_that_is_split_for_one_group_is_refused(replicas, caplog, groups, world_size, stops):
     """The replicas would read the same samples, and random augmentations would hide that."""
     datasets = pytest.importorskip("datasets")
     from datasets.distributed import split_dataset_by_node
@@ -64,8 +66,9 @@ def test_a_stream_that_is_split_for_one_group_is_named_once(replicas, caplog, gr
         for _ in DataLoader(stream):
             step()
 
-    replicas(groups, run)
-    assert caplog.text.count("for the whole job: IterableDataset.") == groups * warns
+    with pytest.raises(ConfigError, match="for the whole job: IterableDataset") if stops else nullcontext():
+        replicas(groups, run)
+    assert "for the whole job" not in caplog.text
 
 
 @pytest.mark.slow

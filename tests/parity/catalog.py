@@ -33,6 +33,8 @@ class Situation:
     """If False, the victim is not restarted, and the others finish the job with `min_replicas=1`."""
     refused: str | None = None
     """For a feature that cannot be supported: a pattern for the error that names it at setup."""
+    steps_before_refusal: int = 0
+    """The steps that must pass until the mistake can be told from a right script."""
     warns: str | None = None
     """A pattern that one of ftkit's warnings must match."""
     warns_after_kill: str | None = None

@@ -20,7 +20,7 @@ from ftkit.data.proxy import length_of
 from ftkit.data.sources import sharding
 from ftkit.data.sources.indexed import batch_size_of, has_order
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, loader_interface
+from ftkit.manager import Manager, loader_interface, refusals_of
 from ftkit.runtime.reporting import remark
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -55,7 +55,8 @@ _BY_GROUP = (
 _REPEATED = (
     "all replicas have read the same first batch from %s, which ftkit does not divide, so they seem to TRAIN "
     "ON THE SAME SAMPLES. torch.distributed covers only one replica group. Give the loader torch's "
-    f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE})"
+    f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE}). If the data is meant to "
+    "be equal, digest_every=0 lets the job run without comparing its replicas"
 )
 _TWICE = (
     "%s seems to be divided twice, because %s. Each rank trains only on a part of its own batches. Give each "
@@ -132,7 +133,7 @@ class DivisionPolicy:
     def refuse_repeats(self, batch: object) -> None:
         """Check that the replicas differ in data that ftkit does not divide. All pass their first batches.
 
-        If all ranks read the same data, they may do so under DDP too, so that gets only a warning.
+        If all ranks read the same data on purpose, `digest_every=0` lets the job run with a warning.
         """
         loader = unwrapped(self._division.loader)
         drawn = Reading(probe.fields_of([batch]))
@@ -140,7 +141,8 @@ class DivisionPolicy:
         own = self._manager.settings.group_rank, drawn, seeded
         found = replicas.gather(self._dealer.exchange, own, tuple[int, Reading, Reading])
         if are_alike([one for _, one, _ in found]):
-            self._warn(_REPEATED % self._label)
+            report = refusals_of(self._manager).add if self._manager.settings.digest_every else self._warn
+            report(_REPEATED % self._label)
         elif are_alike([one for rank, _, one in found if not rank]) and not are_alike(
             [one for *_, one in found]
         ):

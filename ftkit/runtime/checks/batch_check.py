@@ -1,4 +1,4 @@
-"""Warn when replicas train on identical batches, or when a restarted replica repeats its data.
+"""Refuse replicas that train on identical batches, and warn when a restarted replica repeats its data.
 
 In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are added to the
 small all-reduce that ends each step, so the check needs no collective of its own. Later steps run without the
@@ -15,12 +15,14 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext, suppress
+from itertools import combinations
 from typing import Any
 
 import torch
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
+from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
@@ -40,10 +42,11 @@ _SAMPLE = 1 << 18
 _DEPTH = 4
 """How deeply tensors may be nested in the arguments of a model."""
 
-IDENTICAL_BATCHES = AboutResult(
-    "this replica and another one train on identical batches, so one of them is wasted. The likely "
-    "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
-    "every replica. Let ftkit divide the data, or give each replica its own seed; see docs/porting.md"
+IDENTICAL_BATCHES = (
+    "two replicas train on identical batches, so one of them is wasted. The likely cause is a "
+    "DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in every "
+    "replica. Let ftkit divide the data, or give each replica its own seed (docs/porting.md). If the inputs "
+    "are meant to be equal, digest_every=0 lets the job run without comparing its replicas"
 )
 _REPEATED = AboutResult(
     "this replica has started in a running job and repeats batches that the job has already trained on. The "
@@ -60,6 +63,7 @@ class BatchCheck(Feature):
 
     def __init__(
         self,
+        step: TrainingStep,
         models: Callable[[], Iterable[torch.nn.Module]],
         place: Callable[[], int],
         has_loader: Callable[[], bool],
@@ -69,6 +73,7 @@ class BatchCheck(Feature):
         `has_loader` returns whether a data loader restores its position from peers. The check for repeated
         data is then skipped.
         """
+        self._step = step
         self._models = models
         self._place = place
         self._has_loader = has_loader
@@ -89,8 +94,10 @@ class BatchCheck(Feature):
         """The hash of the current step's inputs, or 0 if there were none."""
         self._copies: deque[HostCopy] = deque()
         """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
-        self._identical = _Evidence(IDENTICAL_BATCHES)
-        self._repeated = _Evidence(_REPEATED)
+        self._twins: dict[tuple[int, int], int] | None = None
+        """The first hash of each pair of slots whose hashes have been equal in all checked steps."""
+        self._has_named_twins = False
+        self._repeated = _Evidence()
 
     def save_entries(self) -> Mapping[str, object]:
         """Return the hashes of the checked batches."""
@@ -106,7 +113,7 @@ class BatchCheck(Feature):
         """Hook the models, so that their inputs are hashed in the next few steps."""
         self.stop()
         self._steps_left = _STEPS
-        self._identical.reset()
+        self._twins = None
         if self._has_loader():
             self._before = set()
         for model in self._models():
@@ -140,10 +147,37 @@ class BatchCheck(Feature):
         slots = [0] * SLOTS
         if self._hash:
             slots[self._place() % SLOTS] = self._hash
-        return Numbers(plane=slots)
+        # All ranks must reach one verdict, so they all read the hashes of each replica's first rank.
+        is_first_rank = not self._step.quorums.settings.group_rank
+        return Numbers(job=[*(slots if is_first_rank else [0] * SLOTS), self._is_excused], plane=slots)
+
+    @property
+    def _is_excused(self) -> bool:
+        """If ftkit has given the replicas different samples, equal inputs would be equal under DDP too."""
+        return self._step.passes.num_batches > 0 or not self._step.quorums.settings.digest_every
+
+    def approves(self, reduced: Numbers) -> bool:
+        """Stop the job if two replicas have had the same inputs in all checked steps.
+
+        One step proves nothing, because a model may get the same constant input in every step.
+        """
+        *slots, is_excused = reduced.job
+        if not (self._steps_left and any(slots)):
+            return True
+        equal = {(i, j): slots[i] for i, j in combinations(range(SLOTS), 2) if slots[i] == slots[j] != 0}
+        before = equal if self._twins is None else self._twins
+        self._twins = {pair: first for pair, first in before.items() if pair in equal}
+        if all(first == equal[pair] for pair, first in self._twins.items()):
+            return True
+        if not is_excused:
+            return not self._step.refusals.stop(IDENTICAL_BATCHES)
+        if not self._has_named_twins:
+            self._has_named_twins = True
+            logger.warning(AboutResult(IDENTICAL_BATCHES))
+        return True
 
     def read_ballot(self, reduced: Numbers) -> None:
-        """Compare this replica's batch hash with all replicas' hashes after a committed step."""
+        """Compare this replica's batch hash with the job's earlier hashes after a committed step."""
         self._has_stepped = True
         if not self._steps_left:
             return
@@ -151,7 +185,6 @@ class BatchCheck(Feature):
         place = self._place()
         if self._hash:
             others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
-            self._identical.add(self._hash, matches=self._hash in others)
             # If the peers repeat their batches too, the job has begun another epoch in the same order.
             is_new_epoch = bool(others) and self._before.issuperset(others)
             self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
@@ -170,18 +203,14 @@ class BatchCheck(Feature):
 
 
 class _Evidence:
-    """Collects matches between batch hashes, and logs a warning once if they are convincing.
+    """Collects matches with the job's earlier batches, and logs a warning once if they are convincing.
 
     The warning needs matches for at least two distinct batches, and no batch without a match. A single
     matching hash proves nothing, because a model may get the same constant input in every step.
     """
 
-    def __init__(self, message: str) -> None:
-        self._message = message
+    def __init__(self) -> None:
         self._warned = False
-        self.reset()
-
-    def reset(self) -> None:
         self._matched: set[int] = set()
         self._refuted = False
 
@@ -190,7 +219,7 @@ class _Evidence:
         self._matched.add(value)
         if len(self._matched) > 1 and not (self._refuted or self._warned):
             self._warned = True
-            logger.warning(self._message)
+            logger.warning(_REPEATED)
 
 
 class UncopiedHook:

@@ -1,23 +1,29 @@
-"""Warn of each collective of `torch.distributed` that covers only one replica in a job of several.
+"""Refuse a collective of `torch.distributed` that covers only one replica in a job of several.
 
-Such a call still runs, so a loss would silently miss the other replicas' samples. These calls are right, and
-get no warning: those that shard a model within its group, those within an update or a state's callback, and
-those of an evaluation, in which each group reads all samples.
+Such a call still runs, so a loss would silently miss the other replicas' samples. These calls are right:
+those that shard a model within its group, those within a state's callback or in local training, and those of
+an evaluation, in which each group reads all samples. So are all calls of a group whose ranks hold neither
+copies of the model nor `DTensor` shards, because the script then divides the model itself.
 
-Barriers outside the loop and calls in local training get none either. Nor does a group whose ranks hold
-neither copies of the model nor `DTensor` shards, because the script then divides the model itself.
+A call belongs to training if it comes between a step's forward pass and the end of its update. Between the
+steps' passes, it may also belong to an evaluation that ftkit has not seen. It is then refused only if it
+precedes the job's first pass, or if it recurs in each step. Other calls and all barriers get a warning.
 """
 
 from __future__ import annotations
 
+import threading
 from contextlib import ExitStack
+from enum import Enum, auto
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from ftkit.core.script import Script
-from ftkit.runtime.checks.group_calls import REPLACEMENTS, Call, watch
+from ftkit.errors import ConfigError
+from ftkit.runtime.checks.group_calls import REPLACEMENTS, Call, is_certain, is_in_optimizer, watch
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
@@ -27,12 +33,35 @@ logger = ResultLogger(__name__)
 
 _ONE_REPLICA = (
     "torch.distributed.%s at %s:%d cannot reach the other replicas, because torch.distributed covers only "
-    "this replica group. Use %s (docs/porting.md#calls-that-cover-one-replica)"
+    "this replica group. Use %s. If the call is meant for one replica, pass it a group from dist.new_group() "
+    "(docs/porting.md#calls-that-cover-one-replica)"
 )
+_WHOLE_UPDATE = "an optimizer that updates all parameters on each rank, such as torch.optim.Muon"
+_RECURRING = 3
+"""A call that this many steps in a row have made is a part of the step, and not of an evaluation."""
+
+
+class _Moment(Enum):
+    """When the script has made a call."""
+
+    OUTSIDE_LOOP = auto()
+    BETWEEN_PASSES = auto()
+    IN_PASSES = auto()
+
+
+class _Sighting(NamedTuple):
+    """The circumstances of a call."""
+
+    moment: _Moment
+    has_group: bool
+    has_run: bool
+    has_gradients: bool
+    evaluated: frozenset[int]
+    """The ids of the models that were in evaluation mode."""
 
 
 class CollectiveCheck(Feature):
-    """Collects the script's calls, and judges them after a step, when the model's layout is known."""
+    """Collects the script's calls, and judges them before a vote, when the model's layout is known."""
 
     in_local_training = False  # An inner step is meant to cover one replica.
 
@@ -40,48 +69,109 @@ class CollectiveCheck(Feature):
         self._step = step
         self._state = state
         self._script = script
-        self._seen: set[tuple[str, int]] = set()
-        self._new: list[tuple[Call, bool, bool]] = []
-        """The calls that wait for a verdict, whether each names the default group, and whether it has run."""
+        self._warned: set[Call] = set()
+        self._new: dict[Call, _Sighting] = {}
+        self._streaks: dict[Call, int] = {}
+        """For each call of the last step, the number of steps in a row that have made it."""
+        self._judged_step = -1
+        self._resting: frozenset[int] = frozenset()
+        """The ids of the models that were in evaluation mode at the last vote, such as a frozen teacher."""
         watch(self._note, opened)
+
+    def _evaluated(self) -> frozenset[int]:
+        return frozenset(id(model) for model in self._state.models() if not model.training)
 
     def _note(self, call: Call, group: object, runs: bool) -> None:
         step = self._step
-        state = self._state
-        if (call.file, call.line) in self._seen or group not in (None, dist.group.WORLD):
+        if group not in (None, dist.group.WORLD) or self._state.in_callback or step.in_background:
             return
-        # A script may evaluate only one of its models, such as a moving average, and leave the others alone.
-        trains = torch.is_grad_enabled() and all(model.training for model in state.models())
-        is_in_loop = (
-            step.started
-            or self._script.is_running
-            or (step.passes.has_framework and step.rank.version.step > 0)
+        if step.quorums.timer.thread not in (0, threading.get_ident()):  # It may belong to another manager.
+            return
+        if step.committing and is_in_optimizer():
+            self._judge_update(call, has_run=runs)
+            return
+        passes = step.passes
+        if step.started and passes.num_forwards + passes.num_begun:
+            moment = _Moment.IN_PASSES
+        elif step.started or self._script.is_running or step.rank.version.step > 0:
+            moment = _Moment.BETWEEN_PASSES
+        elif runs and not call.name.endswith("barrier"):  # A group's setup may wait for its first rank.
+            moment = _Moment.OUTSIDE_LOOP
+        else:
+            return
+        self._new[call] = _Sighting(
+            moment, group is not None, runs, torch.is_grad_enabled(), self._evaluated()
         )
-        if step.committing or state.in_callback or not (step.started or trains):
-            return
-        if is_in_loop or (
-            runs and not call.name.endswith("barrier")
-        ):  # A group's setup may wait for its first rank.
-            self._seen.add((call.file, call.line))
-            self._new.append((call, group is not None, runs))
 
-    def on_commit(self) -> None:
-        """Warn of the new calls, once the job is known to have several replicas."""
-        settings = self._step.quorums.settings
-        if not self._new or max(settings.planned_replicas, self._step.num_replicas()) < 2:
-            return
+    @property
+    def _applies(self) -> bool:
+        """A program for torchft knows that `torch.distributed` covers one replica."""
+        return self._step.refusals.has_several_replicas and not self._step.refusals.follows_torchft
+
+    @property
+    def _is_sharded(self) -> bool:
+        return self._step.quorums.settings.group_world_size > 1 and not self._state.has_copies
+
+    def _judge_update(self, call: Call, *, has_run: bool) -> None:
+        """Raise at once, because the step has passed its vote. All replicas run the same optimizer."""
+        is_harmless = self._is_sharded or call.name.endswith("barrier")
+        if self._applies and not is_harmless and (has_run or is_certain(call)):
+            reason = _ONE_REPLICA % (*call, _WHOLE_UPDATE)
+            self._step.refusals.add(reason)  # The script may catch the error.
+            raise ConfigError(reason)
+
+    def on_vote(self) -> None:
+        """Judge the calls since the last vote."""
+        self._resting = self._evaluated()
+        calls = self._take_suspects()
+        step = self._step.current_step
+        before = self._streaks if step == self._judged_step + 1 else {}
+        self._judged_step = step
+        self._streaks = {call: before.get(call, 0) + 1 for call in calls}
+        for call, seen in calls.items():
+            is_training = (
+                seen.moment is _Moment.IN_PASSES
+                or self._streaks[call] >= _RECURRING
+                or (seen.moment is _Moment.BETWEEN_PASSES and not (step or self._may_evaluate(seen)))
+            )
+            if is_training and not call.name.endswith("barrier") and (seen.has_run or is_certain(call)):
+                self._step.refusals.add(_ONE_REPLICA % (*call, REPLACEMENTS[call.name]))
+            else:
+                self._warn(call, seen)
+        self._step.passes.forget_evaluation()
+
+    def _may_evaluate(self, seen: _Sighting) -> bool:
+        return not seen.has_gradients or self._step.passes.has_evaluated
+
+    def _take_suspects(self) -> dict[Call, _Sighting]:
+        """Return the new calls that nothing shows to be right."""
         calls = self._new
-        self._new = []
-        is_sharded = settings.group_world_size > 1 and not self._state.has_copies
-        if is_sharded and not any(isinstance(one, DTensor) for one in self._state.declared_parameters()):
-            return  # The script divides its model by hand, or averages within its group itself.
-        for call, has_group, has_run in calls:
-            # A script that only asks for its rank may name ftkit's own `all_gather`, or a framework's.
-            is_ported = not has_run and "gather" in call.name and self._step.passes.gathered[0] > 0
-            if not (is_ported or (is_sharded and has_group)):
-                text = _ONE_REPLICA if call.name.endswith("barrier") else AboutResult(_ONE_REPLICA)
-                logger.warning(text, *call, REPLACEMENTS[call.name])
+        self._new = {}
+        if not (calls and self._applies):
+            return {}
+        if self._is_sharded and not any(isinstance(p, DTensor) for p in self._state.declared_parameters()):
+            return {}  # The script divides its model by hand, or averages within its group itself.
+        return {call: seen for call, seen in calls.items() if not self._is_right(call, seen)}
+
+    def _is_right(self, call: Call, seen: _Sighting) -> bool:
+        passes = self._step.passes
+        # A script may evaluate only one of its models, such as a moving average, and leave the others alone.
+        is_evaluation = bool(seen.evaluated - self._resting) or (
+            passes.has_left_training_mode and seen.moment is not _Moment.IN_PASSES
+        )
+        # A script that only asks for its rank may name ftkit's own `all_gather`, or a framework's.
+        is_ported = not seen.has_run and "gather" in call.name and passes.gathered[0] > 0
+        return is_evaluation or is_ported or (self._is_sharded and seen.has_group)
+
+    def _warn(self, call: Call, seen: _Sighting) -> None:
+        is_doubtful = seen.moment is not _Moment.IN_PASSES and (self._may_evaluate(seen) or seen.evaluated)
+        if not (is_doubtful or call in self._warned):
+            self._warned.add(call)
+            text = _ONE_REPLICA if call.name.endswith("barrier") else AboutResult(_ONE_REPLICA)
+            logger.warning(text, *call, REPLACEMENTS[call.name])
 
     def before_exit(self, *, ended: bool) -> None:
         """Warn of the calls that have followed the last step."""
-        self.on_commit()
+        for call, seen in self._take_suspects().items():
+            if seen.has_run and not call.name.endswith("barrier"):
+                self._warn(call, seen)

@@ -8,9 +8,12 @@ also names a collective.
 
 from __future__ import annotations
 
+import ast
 import functools
+import linecache
 import re
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import FrameType
@@ -93,6 +96,43 @@ def watch(listener: Listener, opened: ExitStack) -> None:
     undo_later(opened, functools.partial(_listeners.remove, listener))
     for patch in _PATCHES:
         patch.hold(opened)
+
+
+def is_in_optimizer() -> bool:
+    """Return whether the calling thread is within the `step` of an optimizer."""
+    return any(_module(frame) == "torch.optim.optimizer" for frame, _ in traceback.walk_stack(None))
+
+
+@functools.lru_cache
+def syntax_of(file: str) -> ast.Module:
+    """Return the syntax tree of a source file, which is empty if the file cannot be read."""
+    try:
+        return ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # It has been edited since.
+        return ast.Module([], [])
+
+
+@functools.lru_cache
+def is_certain(call: Call) -> bool:
+    """Return whether the question at this line has made the script skip the collective.
+
+    A function that trains may ask for its rank, and have the collective for its evaluation. The collective
+    must then be within the statement that asks.
+    """
+    around = [
+        node
+        for node in ast.walk(syntax_of(call.file))
+        if isinstance(node, ast.stmt) and node.lineno <= call.line <= (node.end_lineno or 0)
+    ]
+    if not around:
+        return False
+    function = next((node for node in around[::-1] if isinstance(node, ast.FunctionDef)), None)
+    is_helper = function is not None and "backward" not in _names_in(function)
+    return is_helper or call.name in _names_in(around[-1])
+
+
+def _names_in(statement: ast.stmt) -> set[str]:
+    return {getattr(node, "attr", None) or getattr(node, "id", "") for node in ast.walk(statement)}
 
 
 def _module(frame: FrameType) -> str:

@@ -129,6 +129,8 @@ class Passes:
         """Whether the iteration's latest batch is from lanes. A filler stays one in all of its updates."""
         self.is_muted = False
         """Whether the forward passes run on a filler, and must add nothing to the gradients."""
+        self.has_evaluated = self.has_left_training_mode = False
+        """Whether a wrapped model has run without gradients since the last vote, and in evaluation mode."""
         self.begin()
 
     def begin(self) -> None:
@@ -332,6 +334,15 @@ class Passes:
     def note_weight(self, loader: str, weight: int, *, is_uneven: bool) -> None:
         """Record the weight that this rank's batches from one loader have in this step."""
         self.weights[loader] = weight, is_uneven
+
+    def note_evaluation(self, *, is_in_training_mode: bool) -> None:
+        """Record a forward pass without gradients."""
+        self.has_evaluated = True
+        self.has_left_training_mode |= not is_in_training_mode
+
+    def forget_evaluation(self) -> None:
+        """Forget those passes, because the step is about to vote."""
+        self.has_evaluated = self.has_left_training_mode = False
 
     def begin_forward(self, *, accumulates: bool) -> None:
         """Record a training forward pass; `accumulates` means that the script has disabled averaging."""

@@ -38,6 +38,7 @@ from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.drops import Drops
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.planned import PlannedBatch
+from ftkit.runtime.step.refusals import Refusals
 from ftkit.runtime.step.salvager import Salvager
 from ftkit.runtime.step.size_check import Clash, SizeCheck
 
@@ -110,7 +111,8 @@ class TrainingStep:
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._previous_weight: float | None = None
         self._size_check = SizeCheck(quorums)
-        quorums.features.add(self._size_check, self.passes.planned)
+        self.refusals = Refusals(quorums)
+        quorums.features.add(self.refusals, self._size_check, self.passes.planned)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self.wait_for_salvage = self._salvager.wait_idle
@@ -233,6 +235,7 @@ class TrainingStep:
     def advance(self) -> None:
         """Enter a quorum if the last one has ended, and raise a fatal error that the keeper has sent."""
         try:
+            self.refusals.check()  # The script may have caught that error.
             self.quorums.advance()
             self._mailbox.check()
         except BaseException:
@@ -523,6 +526,9 @@ class TrainingStep:
         """Ask all replicas whether the step has succeeded. This is the commit vote, and it ends the step.
 
         If the result is True, the caller must apply the optimizer update.
+
+        Raises:
+            ConfigError: a check on any rank has refused the script.
         """
         if self.rank.role is Role.REHEARSING or self.is_uncounted:
             self.started = False
@@ -541,6 +547,7 @@ class TrainingStep:
         finally:
             self._timer.end_wait(waiting)
         if not committed:
+            self.refusals.check()
             self.quorums.log.failed_step()
         return committed
 

@@ -373,7 +373,13 @@ def equal_inputs_with_different_targets_cause_no_warning(run):
     return loop.finish()
 
 
-@situation(kind="ports", replicas=3, oracle_size=3, warns="identical batches", extended=True)
+@situation(
+    kind="ports",
+    replicas=3,
+    refused="ConfigError: .*identical batches",
+    steps_before_refusal=1,
+    extended=True,
+)
 def two_of_three_replicas_share_a_shard(run):
     loop = Loop(run, mlp())
     for batch in loop.over(lambda number, rank: torch.arange(BATCH)[rank % 2 :: 2] + number * BATCH):

@@ -1,15 +1,17 @@
-"""ftkit warns about identical batches and repeated data, and about nothing else."""
+"""ftkit refuses identical batches, warns about repeated data, and reports nothing else."""
 
 from __future__ import annotations
 
 import pickle
 import threading
+from contextlib import nullcontext
 
 import pytest
 import torch
 from torch import nn
 
 import ftkit
+from ftkit.errors import ConfigError
 from ftkit.runtime.checks.batch_check import BatchCheck
 from tests.algorithms.conftest import DEADLINE_S
 
@@ -36,14 +38,9 @@ def prepare(manager):
 
 
 @pytest.mark.parametrize(
-    ("batch", "warns"),
-    [
-        pytest.param(lambda i, n: X[0, n], True, id="identical"),
-        pytest.param(lambda i, n: X[i, n], False, id="different"),
-        pytest.param(lambda i, n: X[0, 0], False, id="constant inputs"),
-    ],
+    "batch", [lambda i, n: X[i, n], lambda i, n: X[0, 0]], ids=["different", "constant inputs"]
 )
-def test_identical_batches_are_reported_once_on_each_replica(replicas, caplog, batch, warns):
+def test_other_batches_than_identical_ones_are_accepted(replicas, caplog, batch):
     def run(manager, i):
         model, step = prepare(manager)
         hooks = len(model._forward_pre_hooks)
@@ -52,23 +49,56 @@ def test_identical_batches_are_reported_once_on_each_replica(replicas, caplog, b
         assert len(model._forward_pre_hooks) == hooks, "later steps run without the check"
 
     replicas(2, run)
-    assert caplog.text.count("identical batches") == 2 * warns
-    assert "repeats batches" not in caplog.text
+    assert "batches" not in caplog.text
 
 
-@pytest.mark.parametrize("is_prepared", [False, True])
-def test_a_leftover_sampler_is_reported_although_augmentation_makes_the_batches_differ(
-    replicas, caplog, is_prepared
-):
+def test_identical_batches_stop_all_replicas_as_soon_as_they_cannot_be_a_constant(replicas):
     def run(manager, i):
         _, step = prepare(manager)
-        sampler = torch.utils.data.DistributedSampler(X[0, :4], 1, 0, shuffle=False)
-        loader = torch.utils.data.DataLoader(X[0, :4], sampler=sampler)
-        for x in ftkit.prepare(manager, loader) if is_prepared else loader:
-            step(x + i)
+        step(X[i // 2, 0])
+        with pytest.raises(ConfigError, match=rf"identical batches.* at {__file__}:\d+"):
+            step(X[i // 2, 1])
+        with pytest.raises(ConfigError, match="identical batches"):  # Catching the error does not help.
+            step(X[i // 2, 2])
+        assert manager.current_step() == 1
+        raise Stopped
 
-    replicas(2, run)
-    assert caplog.text.count("Pass the loader to ftkit.prepare") == 2 * (not is_prepared)
+    with pytest.raises(Stopped):
+        replicas(3, run)
+
+
+class Stopped(Exception):
+    """Ends a replica whose refusal the test has checked."""
+
+
+def test_replicas_that_are_not_compared_may_train_on_identical_batches(replicas, caplog):
+    def run(manager, _):
+        _, step = prepare(manager)
+        for n in range(4):
+            step(X[0, n])
+
+    replicas(2, run, digest_every=0)
+    assert caplog.text.count("identical batches") == 2
+
+
+@pytest.mark.parametrize("port", ["leftover", "prepared", "own data"])
+def test_a_leftover_sampler_is_refused_although_augmentation_makes_the_batches_differ(replicas, caplog, port):
+    commits = []
+
+    def run(manager, i):
+        _, step = prepare(manager)
+        data = X[i if port == "own data" else 0, :4]
+        sampler = torch.utils.data.DistributedSampler(data, 1, 0, shuffle=False)
+        loader = torch.utils.data.DataLoader(data, sampler=sampler)
+        for x in ftkit.prepare(manager, loader) if port == "prepared" else loader:
+            step(x + i)
+            commits.append(i)
+
+    with pytest.raises(ConfigError, match="Pass the loader to") if port == "leftover" else nullcontext():
+        replicas(2, run)
+    if port == "leftover":
+        assert sorted(commits) == [0, 1], "the first batch is drawn before the replica joins and watches"
+    assert caplog.text.count("Pass the loader to ftkit.prepare") == 2 * (port == "own data")
 
 
 @pytest.mark.slow
@@ -92,7 +122,7 @@ def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog,
 
 def test_a_model_that_is_saved_during_the_check_loads_without_ftkit():
     model = nn.Linear(3, 1)
-    BatchCheck(lambda: [model], lambda: 0, lambda: False).on_quorum()
+    BatchCheck(None, lambda: [model], lambda: 0, lambda: False).on_quorum()
     saved = pickle.dumps(model)
     assert b"ftkit" not in saved
     assert torch.equal(pickle.loads(saved)(X[0, 0]), model(X[0, 0]))

@@ -1,8 +1,7 @@
-"""A collective of `torch.distributed` that covers one of several replicas is named once, with its line."""
+"""A collective of `torch.distributed` that covers one of several replicas is refused, with its line."""
 
 import inspect
-import re
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import torch
@@ -12,6 +11,7 @@ from torch import nn
 from torch.distributed import all_reduce, is_initialized
 
 import ftkit
+from ftkit.errors import ConfigError
 from ftkit.runtime.checks.group_calls import watch
 from tests.algorithms.conftest import replicas
 
@@ -144,18 +144,75 @@ def test_a_function_with_a_collective_still_compiles_as_one_graph(group):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_replicas", [1, 2])
-def test_only_a_call_in_the_training_of_several_replicas_gets_a_warning(replicas, num_replicas, caplog):
+def test_only_a_call_in_the_training_of_several_replicas_is_refused(replicas, num_replicas):
+    commits = []
+
     def train(manager, _):
         net = nn.Linear(2, 1)
         model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
-        for _ in manager.steps(3):
+        for step in manager.steps(3):
             gathers_if_initialized(loss := model(torch.rand(2)))
             loss.backward()
             optimizer.step()
+            commits.append(step)
 
-    replicas(num_replicas, train)
-    named = re.findall(r"torch\.distributed\.(\w+) at (\S+):\d+ .* Use ftkit\.all_gather", caplog.text)
-    assert named == [("all_gather", __file__)] * (2 if num_replicas == 2 else 0)
+    text = rf"torch\.distributed\.all_gather at {__file__}:\d+ .* Use ftkit\.all_gather"
+    with pytest.raises(ConfigError, match=text) if num_replicas == 2 else nullcontext():
+        replicas(num_replicas, train)
+    assert commits == ([] if num_replicas == 2 else [0, 1, 2])
+
+
+class Shared(torch.optim.SGD):
+    """Each rank would update some of the parameters and send them to the others, as in Muon."""
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            gathers_if_initialized(parameter)
+        super().step()
+
+
+def test_a_collective_within_an_optimizer_is_refused_before_the_update(replicas):
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        model, optimizer = ftkit.prepare(manager, net, Shared(net.parameters(), 0.1))
+        for _ in manager.steps(1):
+            model(torch.rand(2)).backward()
+            optimizer.step()
+
+    with pytest.raises(ConfigError, match=r"all_gather at .* updates all parameters on each rank"):
+        replicas(2, train)
+
+
+def test_a_frozen_teacher_does_not_hide_a_sum_between_the_steps(replicas):
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        manager.register_state({"teacher": nn.Linear(2, 1).eval()})
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(5):
+            model(torch.rand(2)).backward()
+            optimizer.step()
+            imports_by_name(torch.ones(1))
+
+    with pytest.raises(ConfigError, match="all_reduce at"):
+        replicas(2, train)
+
+
+def test_an_evaluation_within_each_step_and_a_question_for_the_rank_are_accepted(replicas, caplog):
+    def train(manager, _):
+        net = nn.Linear(2, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(5):
+            model.eval()
+            with torch.no_grad():
+                loss = model(torch.rand(2))
+            model.train()
+            imports_by_name(loss)
+            (model(torch.rand(2)) + has_group()).backward()
+            optimizer.step()
+        if has_group():
+            dist.all_reduce(loss)
+
+    replicas(2, train)
 
 
 @pytest.mark.slow

@@ -98,3 +98,13 @@ def test_torchs_ddp_inside_the_wrapper_averages_first_and_equal_samples_are_name
     ranks = [rank for name in ("trainer-0", "trainer-1") for rank in c.start_ranks(name)]
     assert [rank.process.wait(90) for rank in ranks] == [0] * 4, ranks[0].stderr()
     assert ranks[0].stderr().count("ALL TRAIN ON THE SAME SAMPLES") == 1
+
+
+def test_ranks_that_train_apart_stop_a_job_of_several_replicas(cluster, etcd_url):
+    c = cluster(etcd_url, min_replicas=2)
+    c.train_with(SCRIPT.replace("1 + rank", "1 + rank + 2 * int(os.environ['FTKIT_REPLICA_ID'][-1])"))
+    ranks = [
+        one for name in ("trainer-0", "trainer-1") for one in c.start_ranks(name, "connected", "unseeded")
+    ]
+    assert [rank.process.wait(90) for rank in ranks] == [2] * 4, ranks[0].stderr()
+    assert all(MESSAGE in rank.stderr() for rank in ranks)
