@@ -59,14 +59,8 @@ class Format(NamedTuple):
 # -- the step and the loop -----------------------------------------------------------------------------
 
 
-def _complete_pace(position: State) -> State:
-    """Add the counts that the pace of a position in the loops has lacked."""
-    return position | {"pace": [*position["pace"], 0, 0, 0][:5]} if position.get("pace") else position
-
-
 def _complete_step(state: State) -> State:
-    loops = {"loops": _complete_pace(state["loops"])} if "loops" in state else {}
-    return {"wrappers": [], "averages": "{}"} | state | loops
+    return {"wrappers": [], "averages": "{}"} | state
 
 
 STEP = Format("ftkit's own part of the state", (_complete_step,))
@@ -111,6 +105,16 @@ def _complete_batches(state: State, world_size: Callable[[], int]) -> State:
     return _ADDED_TO_BATCHES | state
 
 
+def _add_limit(state: State, world_size: Callable[[], int]) -> State:
+    """Give a limit to a loop that `planned_epochs` has begun within a pass. Any other ends with its data."""
+    begun = state.get("begun") or {}
+    total = begun.get("total") or begun.get("declared")
+    if not (state["lag"] and total and state["index"]):
+        return state | {"limit": None}
+    length = -(-total // max(begun.get("world_size") or 1, world_size()))
+    return state | {"limit": [length, state["epoch"] + 1, state["batches"]["position"]]}
+
+
 def place_after_reads(state: State, world_size: int, *, is_shared: bool) -> Place:
     """Return the place of a loader whose release counted the batches that each replica had read."""
     read = int(state.get("read", 0)) * (world_size if "length" in state and is_shared else 1)
@@ -123,7 +127,7 @@ def hash_of_words(batch: object) -> int:
     return 1 + zlib.crc32(ascii(sorted(words)).encode())
 
 
-BATCHES = Format("the position of a loader", (_complete_batches,))
+BATCHES = Format("the position of a loader", (_complete_batches, _add_limit))
 SAMPLES = Format("the position of an ftkit.DataLoader")
 
 # -- prepared objects and the frameworks ---------------------------------------------------------------
@@ -132,12 +136,12 @@ SAMPLES = Format("the position of an ftkit.DataLoader")
 def _name_loops(state: State) -> State:
     """Set apart the position in the loop, which this part has held before ftkit's own part did."""
     if "epoch" in state:
-        state = state | {"loops": _complete_pace(state | {"epoch": state["epoch"] + state["has_ended"]})}
+        state = state | {"loops": state | {"epoch": state["epoch"] + state["has_ended"]}}
     return {"attributes": {}} | state
 
 
 def _give_epoch_to_loaders(state: State) -> State:
-    return _complete_pace(state) | {"data": [{"epoch": state["epoch"], **place} for place in state["data"]]}
+    return state | {"data": [{"epoch": state["epoch"], **place} for place in state["data"]]}
 
 
 def _count_prompts(state: State, repeats: int, count: int) -> State:

@@ -8,7 +8,7 @@ loop is that of the README's stage 2:
   ddp          torch's DDP with all replicas, and without faults
   undisturbed  ftkit with `planned_batch`, and without faults
   planned      the same job under the trace's faults
-  shrinking    ftkit under the same faults, with `planned_epochs` instead
+  shrinking    ftkit under the same faults, with the shrinking batch instead
 
 The trace is compressed to the run's steps. A preempted replica is killed with its keeper, and an arriving
 one is a new process. The text is that of Python's standard library. The learning rate is constant after a
@@ -140,7 +140,6 @@ def train_with_ftkit(run: Run, node: int) -> None:
         replica_id=str(node),
         expected_replicas=run.replicas,
         planned_batch=run.system != "shrinking",
-        planned_epochs=run.system == "shrinking",
         join_timeout=5 if len(run.nodes[0]) < run.replicas else None,  # The trace may begin with fewer nodes.
         keeper_log="ERROR",
     )

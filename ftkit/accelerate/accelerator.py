@@ -24,7 +24,6 @@ from ftkit.accelerate.trackers import Trackers
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.proxy import patched
 from ftkit.data.sources.accelerated import LoaderState, is_prepared, without_models, without_wrappers
-from ftkit.loop.pace import Rest
 from ftkit.manager import Manager, adapter_interface, is_main_process, state_of
 from ftkit.preparation.group import any_in_group
 from ftkit.preparation.prepared import Prepared, PreparedLoader, place_to_save
@@ -394,7 +393,6 @@ class _Loader(PreparedLoader, LoaderState):
         self._non_blocking = config.non_blocking
         self.move_parts_with(send_to_device)
         self.gradient_state = GradientState()
-        self._loops.pace.declare(Rest.STEPPED if self.gradient_state.sync_with_dataloader else Rest.CARRIED)
 
     def __iter__(self) -> Iterator[Any]:
         self.begin()

@@ -90,12 +90,9 @@ class Processes:
     def as_planned(self) -> Iterator[None]:
         """Count absent replicas too. Accelerate steps a scheduler once for each process.
 
-        Further replicas count only if they shorten the epochs.
+        Further replicas count as well, because they shorten the epochs.
         """
-        size = self._manager.planned_world_size
-        if not self._manager.settings.planned_epochs:
-            size = max(size, self._states[1].num_processes)
-        with self.counting(size):
+        with self.counting(max(self._manager.planned_world_size, self._states[1].num_processes)):
             yield
 
     @contextmanager

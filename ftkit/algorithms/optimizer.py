@@ -23,8 +23,8 @@ from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.own_gradients import refuse_own_gradients
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.loop.pace import steps_left
 from ftkit.loop.savepoint import Savepoint
+from ftkit.loop.small_state import steps_left
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
@@ -535,8 +535,8 @@ class Optimizer(torch.optim.Optimizer):
                 self._warned_of_schedule = True
                 logger.warning(
                     "the learning rate schedule ends before training does, so training continues at the last "
-                    "learning rate; set planned_epochs=True to make the number of steps "
-                    "independent of the number of replicas"
+                    "learning rate; compute the schedule's length from len(loader), or limit the loop with "
+                    "manager.steps(n)"
                 )
 
     def state_dict(self) -> dict[str, Any]:

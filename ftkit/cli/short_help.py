@@ -55,7 +55,6 @@ common options:
   --checkpoint-dir DIR  save checkpoints in this directory or URL, and resume
                         from the newest one
   --min-replicas N      wait while fewer groups are alive (default: 1)
-  --planned-epochs      keep an epoch's number of steps while a group is absent
   --max-restarts N      restarts per group without progress (default: 10)
 
 options for a job on several machines:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 Span = tuple[int, int]
 """A range of consecutive positions, as `(start, stop)`. The stop is excluded, as in `range`."""
@@ -126,6 +127,16 @@ class StreamPosition:
         return StreamPosition(stop, holes, self.num_skipped + number)
 
 
+class Limit(NamedTuple):
+    """Ends a loop that has fallen behind its data, at whichever of two points it reaches first."""
+
+    num_draws: int
+    """The loop's length with the planned replicas."""
+    epoch: int
+    position: int
+    """With `epoch`, where the loop has trained one pass. Further replicas get there in fewer draws."""
+
+
 @dataclass(frozen=True, slots=True)
 class Place:
     """How far the job has got in its data, and in the script's loop over that data."""
@@ -134,11 +145,13 @@ class Place:
     """The pass over the data. It stays 0 if the positions of all passes form one sequence."""
     within: StreamPosition = StreamPosition()  # it is frozen
     lag: int = 0
-    """By how much the number of the script's loop exceeds `epoch`; see the setting `planned_epochs`."""
+    """By how much the number of the script's loop exceeds `epoch`. It grows if a loop ends at its limit."""
     index: int = 0
     """How many draws the loop has made."""
     skipped_before: int = 0
     """How many positions of earlier epochs were skipped."""
+    limit: Limit | None = None
+    """Where the loop ends, or None if it ends with its data."""
 
     @property
     def loop(self) -> int:
@@ -155,31 +168,56 @@ class Place:
         """How many positions of all epochs were skipped."""
         return self.skipped_before + self.within.num_skipped
 
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether the loop has a limit, and has reached it."""
+        if (limit := self.limit) is None:
+            return False
+        return self.index >= limit.num_draws or (self.epoch, self.within.position) >= limit[1:]
+
+    def limited(self, num_draws: int | None, end: tuple[int, int]) -> Place:
+        """Return this place with a limit for its loop, whose pass is complete at the point `end`.
+
+        A loop without a length gets no limit. Neither does one that has already outlasted its length, as an
+        epoch could in releases up to 0.9.0, and as a stream can whose length is wrong.
+        """
+        return replace(self, limit=Limit(num_draws, *end)) if num_draws and self.index < num_draws else self
+
     def restarted(self, loop: int) -> Place:
         """Return the place at which the loop with this number begins a new pass over the data."""
         return Place(loop - self.lag, lag=self.lag, skipped_before=self.num_skipped)
 
     def continued_by(self, loop: int) -> Place:
         """Return the place at which the loop with this number continues the current pass."""
-        return self if loop == self.loop else replace(self, lag=loop - self.epoch, index=0)
+        return self if loop == self.loop else replace(self, lag=loop - self.epoch, index=0, limit=None)
 
     def drawn(self, within: StreamPosition) -> Place:
         """Return the place after one more draw, which has reached `within`."""
-        return Place(self.epoch, within, self.lag, self.index + 1, self.skipped_before)
+        return Place(self.epoch, within, self.lag, self.index + 1, self.skipped_before, self.limit)
 
     def skipping(self, entries: Iterable[Entry]) -> Place:
         """Return this place without those of the positions that belong to its epoch."""
         spans = [span for epoch, span in entries if epoch == self.epoch]
         return replace(self, within=self.within.skipping(spans)) if spans else self
 
-    def wrapped(self, total: int | None, length: int | None = None) -> Place:
+    def wrapped(self, total: int | None) -> Place:
         """Return this place, or the start of the next pass or loop if one of them is complete.
 
-        A pass has `total` positions, if that number is known. A loop has `length` draws, or else one pass.
+        A pass has `total` positions, if that number is known. A loop with a limit goes on in the next pass.
         """
         place = self.restarted(self.loop + 1) if self.within.ended(total) else self
-        if not length or total == 0:
+        if self.limit is None or total == 0:
             return place
-        if self.index >= length:
-            return place.continued_by(self.loop + 1)
-        return replace(place.continued_by(self.loop), index=self.index)
+        place = replace(place.continued_by(self.loop), index=self.index, limit=self.limit)
+        return place.continued_by(self.loop + 1) if place.is_at_limit else place
+
+    def draws_left(self, total: int | None, count: int) -> int | None:
+        """Return how many draws of `count` positions the loop has left, or None if that is unknown."""
+        left = self.within.left(total)
+        in_pass = None if left is None else -(-left // count)
+        if (limit := self.limit) is None:
+            return in_pass
+        most = limit.num_draws - self.index
+        if limit.epoch == self.epoch:
+            return min(most, -(-(self.within.left(limit.position) or 0) // count))
+        return most if in_pass is None else min(most, in_pass - (-limit.position // count))

@@ -113,9 +113,9 @@ class Script:
         return self._running[-1:] == ["epochs"]
 
     @property
-    def later_epochs(self) -> int | None:
-        """How many epochs follow the running one, or None if the script counts in another way."""
-        return self._limit - self.epoch - 1 if self._running == ["epochs"] else None
+    def counts_only_epochs(self) -> bool:
+        """Whether the loop over epochs runs, and no other loop limits it."""
+        return self._running == ["epochs"]
 
     # -- the loops over epochs and steps -----------------------------------------------------------------
 

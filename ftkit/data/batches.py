@@ -8,8 +8,8 @@ The batches that DDP would give to all planned ranks form one sequence per epoch
 planner load this rank's parts. If all planned replicas are present, each rank gets the same batches as under
 DDP.
 
-A loop of the script ends with the sequence. With the setting `planned_epochs`, it ends after `len(loader)`
-batches, and the next loop continues there.
+A loop of the script ends with the sequence. If absent replicas shrink the batch, the loop ends after
+`len(loader)` draws instead, and the next loop continues there (`Feed.limited`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from ftkit.data.lanes.source import LanedSource
 from ftkit.data.planner import Planner, Unplanned
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.shares import filler_at
-from ftkit.data.sources.indexed import IndexedEpoch
+from ftkit.data.sources.indexed import IndexedEpoch, batch_size_of
 from ftkit.data.sources.sharding import has_indices
 from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.manager import Manager, loader_interface, passes_of
@@ -51,7 +51,6 @@ _NO_LENGTH = (
     "the sampler of the loader %r has no length, so %s, and a replica that joins or resumes loads the "
     "epoch's earlier samples. Give the sampler a __len__, even if it is endless (docs/data.md)"
 )
-_UNPLANNED = "lanes have no length, so planned_epochs has no effect on the loader %r; limit the steps instead"
 
 
 class Batches(LoaderProxy):
@@ -84,8 +83,6 @@ class Batches(LoaderProxy):
     At the end of an epoch, there may be fewer batches than ranks. A rank without a batch then gets a
     duplicate of another rank's batch.
     """
-    due = 0.0
-    """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
 
     def __init__(
         self,
@@ -136,8 +133,6 @@ class Batches(LoaderProxy):
             planner=self._planner,
         )
         self._loader = self._epochs.loader
-        if self._epochs.lanes and self._has_fixed_loops:
-            logger.warning(_UNPLANNED, name)
         self._loop: int | None = None
         """The number of the epoch that the script's current `for` loop is reading.
 
@@ -148,8 +143,6 @@ class Batches(LoaderProxy):
         self._votes_before = 0
         """The ledger's number of votes when the current loop began."""
         self._is_exhausted = False
-        self._loop_length: int | None = None
-        """The number of draws after which the current loop ends, or None if it ends with the data."""
         self._note = _NO_LANES if isinstance(getattr(loader, "dataset", loader), IterableDataset) else ""
         if is_plain and has_indices(loader) and length_of(loader) is None:
             self._note = _NO_LENGTH
@@ -183,12 +176,19 @@ class Batches(LoaderProxy):
         return self._epochs.division.has_shares
 
     @property
-    def _has_fixed_loops(self) -> bool:
-        """Whether a loop ends after `len(loader)` draws. With a plan, it does so by itself."""
-        return self._manager.settings.planned_epochs and not self._manager.settings.planned_batch
+    def num_untrained(self) -> int:
+        """How many batches the loops have left untrained, because they have ended at their limits."""
+        place = self._place
+        if not (place.lag or place.limit or (self._is_rebuilt and place.skipped_before)):
+            return 0
+        return self._epochs.backlog() + self._is_rebuilt * place.skipped_before
 
     def _describe_left(self) -> str:
-        return self._epochs.describe_left(self._loop_length) if self._loop_length else ""
+        left = self.num_untrained
+        size = batch_size_of(self._loader)
+        if not left:
+            return ""
+        return f"up to {left * size} samples ({left} batches)" if size else f"the samples of {left} batches"
 
     @property
     def _place(self) -> Place:
@@ -319,36 +319,36 @@ class Batches(LoaderProxy):
         rule = self._planner.rule(ranks) if is_shared else BatchRule(is_shared=False)
         count = rule.count(ranks)
         epoch, total = self._epochs.read(count)
-        start = self._ledger.head
-        if self._loop is None:
-            self._loop_length = length_of(self) if self._has_fixed_loops and is_shared else None
-            # If the rest of the epoch has just been skipped, this loop must end with it.
-            if total == 0 or not (self._ledger.after or self._place).within.ended(total):
-                self._loop = max(start.loop, self._next_loop)
+        start = self._limited(self._ledger.head) if is_shared else self._ledger.head
+        # If the rest of the epoch has just been skipped, this loop must end with it.
+        if self._loop is None and (total == 0 or not (self._ledger.after or self._place).within.ended(total)):
+            self._loop = max(start.loop, self._next_loop)
         if start.within.ended(total):
-            self._epochs.move_to(start.wrapped(total, self._loop_length))
+            self._epochs.move_to(start.wrapped(total))
             return None
 
         draw = make_draw(start, ranks, total, rule)
         deal = Deal(draw, partial(self._label, epoch, start), Data.MOVABLE if is_shared else Data.FIXED)
-        self._feed.deal(deal, self._place_after(start, draw.after, total))
-        self.due = is_shared * draw.after.position / (self._manager.planned_replicas() * self._feed.num_ranks)
+        after = self._place_after(start, draw.after, total)
+        self._feed.deal(deal, after)
+        known = self._epochs.promised if total is None else total
+        left = 0 if after.loop > start.loop else start.drawn(draw.after).draws_left(known, count)
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
-            drawn = self._load(epoch, draw, rule, self._steps_left(draw, count, total))
+            drawn = self._load(epoch, draw, rule, left)
         self._check_draw(epoch, start, draw.parts[0].first, count, drawn.batch)
         if draw.after.ended(total):
             self._epochs.settle(start.epoch, draw.after.position)
         return drawn
 
-    def _steps_left(self, draw: Draw, count: int, total: int | None) -> int | None:
-        if self._loop_length:
-            return max(0, self._loop_length - draw.start.index - 1)
-        left = draw.after.left(self._epochs.promised if total is None else total)
-        return None if left is None else -(-left // count)
+    def _limited(self, start: Place) -> Place:
+        """Return the place of a draw with its loop's limit. A loop that begins within a pass ends there."""
+        offset = start.within.position if start.lag and not start.index else 0
+        end = start.epoch + 1, offset
+        return self._feed.limited(start, partial(length_of, self), end, is_late=offset > 0)
 
     def _place_after(self, start: Place, within: StreamPosition, total: int | None) -> Place:
         """Return the job's place after a draw. A loader that is rebuilt leaves no batch to its next epoch."""
-        after = start.drawn(within).wrapped(total, self._loop_length)
+        after = start.drawn(within).wrapped(total)
         if self._is_rebuilt and not after.index and after.within.position:
             skipped = after.num_skipped + (within.left(total) or 0)
             return Place(after.epoch + 1, lag=after.lag - 1, skipped_before=skipped)

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from ftkit.core.place import Place, StreamPosition, num_positions
+from ftkit.core.place import Limit, Place, StreamPosition, num_positions
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery.division import Division
@@ -233,17 +233,19 @@ class Epochs(Feature):
             self.restart(self._agreed_loop)
         self._dealer.skip_disputed()
 
-    def describe_left(self, planned: int) -> str:
-        """Describe the data that loops of `planned` draws have left in the queue, if there is any."""
+    def backlog(self) -> int:
+        """Return how many more batches the planned replicas would have trained in the same draws."""
         place = self._ledger.place
         world_size = self._batches_per_step()
-        total = self._total or planned * world_size
-        done = place.within.position - num_positions(place.within.holes)
-        left = place.lag * total + place.index * world_size - done
-        size = batch_size_of(self.loader)
-        if left <= 0:
-            return ""
-        return f"up to {left * size} samples ({left} batches)" if size else f"the samples of {left} batches"
+        left = 0
+        if place.lag:
+            left = place.lag * (self._total or self._declared_steps() * world_size)
+        if place.limit or not place.index:
+            left += place.index * world_size - place.within.position + num_positions(place.within.holes)
+        return max(left, 0)
+
+    def _declared_steps(self) -> int:
+        return 0 if length_of(self.loader) is None else self.num_steps()
 
     # -- opening and closing ---------------------------------------------------------------------------
 
@@ -435,7 +437,8 @@ class Epochs(Feature):
                 new,
             )
             index = self._ledger.place.index * old // new
-            self._ledger.move_to(replace(self._ledger.place, within=StreamPosition(position), index=index))
+            place = replace(self._ledger.place, within=StreamPosition(position), index=index, limit=None)
+            self._ledger.move_to(place)
         elif saved.get(key) not in (None, own[key]):
             raise JobMismatch(
                 f"the data loader {self._name!r} has {own[key]} batches in the current epoch, "
@@ -548,6 +551,7 @@ class Epochs(Feature):
             "batches": msgspec.to_builtins(self._ledger.place.within),
             "index": self._ledger.place.index,
             "lag": self._ledger.place.lag,
+            "limit": self._ledger.place.limit and [*self._ledger.place.limit],
             "skipped": self._ledger.place.skipped_before,
             "first_epoch": self._first_epoch,
             "framework_epoch": self._framework_epoch,
@@ -575,7 +579,8 @@ class Epochs(Feature):
             state = self._shares.load(state, self.state_dict)
             self._follow_verdict()
             within = msgspec.convert(state["batches"], StreamPosition)
-            self.move_to(Place(state["epoch"], within, state["lag"], state["index"], state["skipped"]))
+            limit = Limit(*state["limit"]) if state["limit"] else None
+            self.move_to(Place(state["epoch"], within, state["lag"], state["index"], state["skipped"], limit))
             self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
             self._begun[state["epoch"]] = dict(state["begun"] or self._begun.get(state["epoch"], {}))
             if (

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 
 from ftkit.core.ledger import Ledger
-from ftkit.core.place import Entry, num_positions
+from ftkit.core.place import Entry, Place, num_positions
 from ftkit.core.triage import Data
 from ftkit.errors import FtkitError
+from ftkit.loop.source import UNTRAINED
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.runtime.checks.gradient_check import DrawnBatches
 from ftkit.runtime.feature import Feature, Numbers, Poll
@@ -23,7 +25,7 @@ class Feed(Feature, DrawnBatches):
         manager: the manager of this replica.
         name: the name of the loader.
         unit: what the ledger's positions count, "samples" or "batches".
-        left: describes the data that `planned_epochs` has left in the queue, or returns "" if there is none.
+        left: describes the data that loops with a limit have left untrained, or returns "" if there is none.
     """
 
     def __init__(self, manager: Manager, name: str, unit: str, left: Callable[[], str]) -> None:
@@ -37,8 +39,34 @@ class Feed(Feature, DrawnBatches):
         self._left = left
         self.compares_replicas = False
         """Whether the job's first step is running, with several members."""
-        self._owes_summary = manager.settings.planned_epochs
+        self._owes_summary = True
         self._runtime.add_feature(self)
+
+    @property
+    def has_unequal_groups(self) -> bool:
+        """Whether the quorum's members may have different numbers of ranks."""
+        return self._runtime.shardings_differ()
+
+    def limited(
+        self, start: Place, length: Callable[[], int | None], end: tuple[int, int], *, is_late: bool
+    ) -> Place:
+        """Return the place of a draw, with a limit if its loop would otherwise outlast `length()` draws.
+
+        Only a job whose batch shrinks can fall behind, so every other loop ends with its data. So does a loop
+        of local training, and one of unequal groups, which have no common length.
+
+        Args:
+            start: the place at which the draw begins.
+            length: returns the loop's length with the planned replicas, if it has one.
+            end: the epoch and the position at which the loop has trained one pass.
+            is_late: whether the loop is behind its data even if all replicas are present now.
+        """
+        shrinks = self._passes.planned.shrinks and self._runtime.allocator is None
+        replicas = self._manager.planned_replicas()
+        if not shrinks or replicas == 1 or self.has_unequal_groups:
+            return start if start.limit is None else replace(start, limit=None)
+        is_behind = is_late or start.within.holes or len(self._runtime.step_members()) < replicas
+        return start.limited(length(), end) if is_behind and start.limit is None else start
 
     def bind(self, weight: float | None, *, needs_all: bool = True) -> None:
         """Give this rank's gradients a weight, or else only keep the step from being salvaged.
@@ -121,9 +149,8 @@ class Feed(Feature, DrawnBatches):
         self.ledger.abort(withdraws=not self._runtime.counts)
 
     def before_exit(self, *, ended: bool) -> None:
-        """Say how much data the planned epochs have left untrained."""
+        """Say how much data the job has left untrained, if any."""
         if ended and self._owes_summary and self.ledger.num_votes:
             self._owes_summary = False
-            left = self._left()
-            message = "the planned epochs have ended with %s left in the queue of the loader %r"
-            logger.log(logging.WARNING if left else logging.INFO, message, left or "0 samples", self.name)
+            if left := self._left():
+                logger.warning(UNTRAINED, f"{left} of the loader {self.name!r}")

@@ -19,8 +19,7 @@ from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.parts import PartRunner
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
-from ftkit.loop.pace import Batch, Rest
-from ftkit.manager import Manager, loops_of, passes_of, state_of
+from ftkit.manager import Manager, passes_of, state_of
 from ftkit.process.changes import Patch
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -62,8 +61,6 @@ class TrainingLoaders:
         self.planned_batches: int | None = None
         """What `num_training_batches` would be with the expected replicas, if ftkit has changed it."""
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
-        if trainer.lightning_module.automatic_optimization:
-            loops_of(manager).pace.declare(Rest.STEPPED)
         planned = passes_of(manager).planned
         self.runner = PartRunner(manager, trainer) if planned.may_lack else None
         self.resumed: Sequence[Any] = ()
@@ -172,10 +169,6 @@ class TrainingLoaders:
         if planned < math.inf:
             limit = trainer.limit_train_batches
             self.planned_batches = int(min(planned, limit) if isinstance(limit, int) else planned * limit)
-            number = trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
-            later = trainer.max_epochs - trainer.current_epoch - 1 if trainer.max_epochs > 0 else None
-            is_last = number >= trainer.num_training_batches
-            loops_of(self._manager).pace.draw(Batch(number, int(planned), is_last, later))
 
     def state_dict(self) -> list[Any]:
         """Return the positions of the loaders, for a checkpoint."""
@@ -197,7 +190,7 @@ class TrainingLoaders:
 def plan_estimate(trainer: Any, opened: ExitStack) -> None:
     """Let `estimated_stepping_batches` assume the expected replicas until `opened` is closed.
 
-    Lightning computes that number from the running epoch's length, which grows while a replica is absent.
+    Lightning computes that number from the running epoch's length, which further replicas shorten.
     """
 
     def wrap(original: property) -> property:

@@ -28,7 +28,7 @@ from ftkit.lightning.progress import count_batches, count_updates, save_counters
 from ftkit.lightning.state import SharedState
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
+from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
 from ftkit.runtime.state.torch_inside import uncompiled
@@ -197,33 +197,11 @@ class Steps(CommonStrategy):
                     continue
                 self._drop(optimizer)
                 output = None
-            if not automatic:
-                self._hold_schedulers(optimizer)
             if not self._in_training_step:
                 self.iterations.keep()
             self._num_batches = 0
             self.batch_hooks.clear()
             return output
-
-    @property
-    def _schedulers_wait(self) -> bool:
-        return self.manager is not None and loops_of(self.manager).pace.waits
-
-    def _update_schedulers(self, update: Callable[..., None], interval: str, **options: Any) -> None:
-        """Call Lightning's method that steps the schedulers, unless that would take them past their plan."""
-        if interval != "step" or not self._schedulers_wait:
-            update(interval, **options)
-
-    def _hold_schedulers(self, optimizer: Any) -> None:
-        """Prepare to undo the script's next `scheduler.step()`, except for a schedule over epochs."""
-        epoch = self.lightning_module.current_epoch
-        if self._schedulers_wait:
-            for config in self.lr_scheduler_configs:
-                if (
-                    config.scheduler.optimizer is optimizer
-                    and getattr(config.scheduler, "last_epoch", 0) > epoch
-                ):
-                    self._failed.append(_save_schedule(config.scheduler))
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self._fit_manager

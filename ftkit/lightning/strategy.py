@@ -158,9 +158,6 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         head = partial(self._shared.run_head, trainer.fit_loop.on_advance_start)
         batches = partial(self._run_batches, trainer.fit_loop.advance)
         self._until_teardown.enter_context(patched(trainer.fit_loop, on_advance_start=head, advance=batches))
-        epoch_loop = trainer.fit_loop.epoch_loop
-        update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
-        self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))
         if (runner := self.loaders.runner) is not None:
             self._until_teardown.enter_context(inside.extending_closures(trainer, runner.make_closure))
         if manager.settings.checkpoint_dir is not None:

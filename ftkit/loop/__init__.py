@@ -2,5 +2,5 @@
 
 `core/script.py` decides, and `driver.py` carries that out for any loader with the protocol of `source.py`.
 `savepoint.py` copies and restores a state. `small_state.py`, `repeats.py` and `iterations.py` choose what
-it covers, and `pace.py` keeps the schedulers within their plan.
+it covers.
 """

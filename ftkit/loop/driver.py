@@ -15,11 +15,10 @@ from ftkit.loop.epoch_loaders import EpochLoaders
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.lone_exit import LoneExit
 from ftkit.loop.lost_calls import LostCalls
-from ftkit.loop.pace import Pace, steps_left
 from ftkit.loop.repeats import undone, without_new_groups
 from ftkit.loop.savepoint import Savepoint
-from ftkit.loop.small_state import SmallState
-from ftkit.loop.source import BatchSource
+from ftkit.loop.small_state import SmallState, steps_left
+from ftkit.loop.source import UNTRAINED, BatchSource
 from ftkit.process.exit_code import has_crashed
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
@@ -119,9 +118,8 @@ class Loops(Feature):
         self._lost = LostCalls(self.small, {})
         self.defer_heals = step.questions.defer_heals
         self.release_heals = survivors.release_heals
-        self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
-        self.iterations = Iterations(step, self.pace, self.warn)
+        self.iterations = Iterations(step, self.warn)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_iteration: list[Callable[[], Callable[[], None]]] = []
@@ -129,8 +127,6 @@ class Loops(Feature):
         self._mark = self._tail_mark = Savepoint()
         self._repeats = ExitStack()
         """Closing it ends an uncounted step, and undoes the effects of repeated code on the whole state."""
-        self._before_waiting: Savepoint | None = None
-        """The schedulers before the latest batch, if they may have to wait for the plan."""
         self._saved: Savepoint | None = None
         """The small state that `save_checkpoint` has written in this tail."""
         self._received_tail: Any = None
@@ -195,7 +191,7 @@ class Loops(Feature):
             self.warn(_SAVED_EARLY)
         if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
             self.warn(_SAVED_AFTER_BREAK)
-        self._before_waiting = self._saved = None
+        self._saved = None
         self._state.rewind.end()
         self._last_tail_numbers = self._tail_numbers
         self._tail_numbers = {}
@@ -371,7 +367,6 @@ class Loops(Feature):
         if not is_led:
             self._has_plain_loop = self._has_scheduler
             self._lost.give_back()
-            self._hold_schedulers(is_batch_over=self.pace.waits)
         elif not self._begin_step(name, lambda: source.has_ended(script.epoch)):
             return None
         begun = self._step.passes.step
@@ -391,10 +386,6 @@ class Loops(Feature):
             return None
         if is_first:
             self._begin_iteration()
-        if place := source.place_in_plan(script.later_epochs):
-            self.pace.draw(place)
-            if self.pace.may_wait and self.small.schedules():
-                self._before_waiting = self.small.savepoint(only_schedules=True)
         return batch
 
     def is_at_end(self, source: BatchSource[Any]) -> bool:
@@ -416,7 +407,6 @@ class Loops(Feature):
         """
         self._driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._carry_out(self.script.end_batch(name))
-        self._hold_schedulers()
         start = partial(self._driver.start_step, has_joined=True)
         for enter in (None,) if self._step.started else (self._driver.join, start, None):
             if not self.script.admit(name, has_ended=has_ended()):
@@ -456,7 +446,6 @@ class Loops(Feature):
             if self.script.iteration is None:
                 self._leave_iteration()
             self._carry_out(self.script.break_out())
-            self._hold_schedulers()
 
     def forget_peek(self) -> None:
         """Record that the running step began with a peek. A failure must not undo what has followed."""
@@ -464,12 +453,6 @@ class Loops(Feature):
         self._begin_iteration()
 
     # -- undoing a batch -------------------------------------------------------------------------------
-
-    def _hold_schedulers(self, *, is_batch_over: bool = True) -> None:
-        """Undo the script's latest call of its schedulers if they must wait for the plan."""
-        if self._before_waiting is not None and self.pace.waits:
-            self._before_waiting.restore()
-        self._before_waiting = None if is_batch_over else self._before_waiting
 
     def _begin_iteration(self) -> None:
         self.iterations.begin(*[begin() for begin in self.on_iteration])
@@ -482,7 +465,6 @@ class Loops(Feature):
         """Undo a failed step, and any updates that were committed in the same iteration."""
         self.iterations.take_back()
         self._carry_out(self.script.take_back())
-        self._hold_schedulers(is_batch_over=False)
 
     def _end_iteration(self) -> None:
         self._driver.finish_step()
@@ -537,7 +519,6 @@ class Loops(Feature):
 
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
-        self.pace.commit()
         if self._undoes_only_schedules:
             self._lost.note_commit(self._mark)
         self.script.commit()
@@ -552,7 +533,6 @@ class Loops(Feature):
 
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
-        self.pace.abort()
         if self._step.passes.has_loop or self._has_plain_loop:
             self._carry_out(self.script.abort())
 
@@ -561,13 +541,15 @@ class Loops(Feature):
         self._watch.note_exit()
         if not ended:
             self._step.rank.loop.cut_short()
+        elif left := self.epoch_loaders.num_untrained:
+            self.warn(UNTRAINED, f"{left} batches of the loaders that it has prepared within its epochs")
 
     # -- the replicated state --------------------------------------------------------------------------
 
     def position_for_framework(self) -> dict[str, Any]:
         """Return what `move_to` needs from a framework's own checkpoint, after which the head counts."""
         epoch = self.script.position(has_finished=False, skips_tail=True)["epoch"]
-        found = {"epoch": epoch, "pace": self.pace.state_dict()}
+        found: dict[str, Any] = {"epoch": epoch}
         if self.script.stage is Stage.DATA and (loaders := self.epoch_loaders.state_dict()):
             found["loaders"] = loaders
         return found
@@ -580,12 +562,13 @@ class Loops(Feature):
         )
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers, "undone": self._lost.undone}
         optional["renews_loaders"] = self.epoch_loaders.were_used
+        optional["untrained"] = self.epoch_loaders.num_untrained
         optional["updates"] = script.num_iterations and [*self._turns.lengths]
         optional["updates_per_batch"] = self._turns.per_batch
         if "stage" in found:
             found["rewind"] = self._tail_mark.export() if script.has_tail_mark else None
             optional["loaders"] = self.epoch_loaders.state_dict()
-        return {"loops": found | {"pace": self.pace.state_dict()} | {k: v for k, v in optional.items() if v}}
+        return {"loops": found | {k: v for k, v in optional.items() if v}}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Continue at the received position, if there is one."""
@@ -596,7 +579,7 @@ class Loops(Feature):
         """Continue at a position from a peer or a checkpoint. Only the key "epoch" is required."""
         self._carry_out(self.script.load(position))
         self._watch.repeats_end = self.script.stage is Stage.TAIL
-        self.pace.load_state_dict(position.get("pace"))
+        self.epoch_loaders.num_untrained = position.get("untrained", 0)
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})

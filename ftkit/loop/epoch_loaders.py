@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 from zlib import crc32
 
 from ftkit.core.script import Script
@@ -18,19 +18,27 @@ from ftkit.runtime.state.objects import Stateful
 from ftkit.runtime.step.training_step import TrainingStep
 
 
+class _Loader(Stateful, Protocol):
+    @property
+    def num_untrained(self) -> int:
+        """How many batches the loop has left untrained, because replicas were absent."""
+
+
 class EpochLoaders:
     """The loaders that last for one epoch."""
 
     def __init__(self, script: Script, step: TrainingStep) -> None:
         self._script = script
         self._step = step
-        self.in_use: dict[str, Stateful] = {}
+        self.in_use: dict[str, _Loader] = {}
         """The loaders that this script has trained on in its epoch, by name."""
         self._received: dict[str, Any] = {}
         """The positions in the job's epoch that came from a peer or a checkpoint, by name."""
         self._are_stale = False
         self.were_used = False
         """Whether the job has trained on such a loader. This is replicated."""
+        self.num_untrained = 0
+        """How many batches of such loaders the job has left untrained. This is replicated."""
         self._next_epoch = 0
         self._attached: list[Feature] = []
         """The loaders' features that take part in the steps of `_period`, which is an epoch and a quorum."""
@@ -55,6 +63,7 @@ class EpochLoaders:
 
     def end_epoch(self) -> None:
         """Forget the loaders and their positions."""
+        self.num_untrained += sum(loader.num_untrained for loader in self.in_use.values())
         self.in_use = {}
         self._received = {}
 
@@ -71,7 +80,7 @@ class EpochLoaders:
             for feature in found:
                 features.remove(feature)
 
-    def name_of(self, loader: Stateful) -> str:
+    def name_of(self, loader: _Loader) -> str:
         """Return the name of a loader on which the script trains. At first, give it the job's position."""
         name = next((name for name, one in self.in_use.items() if one is loader), f"new{len(self.in_use)}")
         if name not in self.in_use:

@@ -23,7 +23,6 @@ from ftkit.core.iteration import IterationProgress
 from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
-from ftkit.loop.pace import Pace
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.feature import Feature, Poll
 from ftkit.runtime.interfaces.adapters import AdapterInterface
@@ -62,12 +61,11 @@ def _size_of(tensors: Iterable[torch.Tensor]) -> int:
 class Iterations(Feature):
     """The iterations of one script. `Loops` or a Trainer's adapter declares where each begins and ends."""
 
-    def __init__(self, step: TrainingStep, pace: Pace, warn: Callable[[str], None]) -> None:
+    def __init__(self, step: TrainingStep, warn: Callable[[str], None]) -> None:
         self._quorums = step.quorums
         self._machine = step.rank.loop
         self._updates = step.passes.updates
         self._turns = self._machine.turns
-        self._pace = pace
         self._warn = warn
         self._parts: list[Callable[[], Iterable[Any]]] = []
         self._start = Savepoint()
@@ -121,7 +119,7 @@ class Iterations(Feature):
     def _save(self) -> None:
         self._machine.open(can_undo=True)
         parts = self._covered()
-        states = [(save(), load) for load, save in map(part_of, [*parts, self._pace])]  # FSDP2 reshards.
+        states = [(save(), load) for load, save in map(part_of, parts)]  # FSDP2 reshards.
         self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
         small = self._small()
         self._start.add(self._turns.lengths).add(None, lambda _: small.restore())

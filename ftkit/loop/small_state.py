@@ -6,6 +6,7 @@ This state consists of the schedulers, the values that they set in the optimizer
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from copy import copy, deepcopy
 from typing import Any
@@ -24,6 +25,13 @@ _SLOW = (
     "tensors with %d MiB. To save that time and memory, keep a history as a list of numbers, and keep values "
     "that steps do not change, such as the best weights, in a module or another object with a state_dict()"
 )
+
+
+def steps_left(scheduler: Any) -> float:
+    """Return how often a scheduler may still step if it declares its own plan, and otherwise infinity."""
+    total = getattr(scheduler, "total_steps", None)
+    taken = getattr(scheduler, "last_epoch", None)
+    return total - taken if isinstance(total, int) and isinstance(taken, int) and total > 0 else math.inf
 
 
 def is_scheduler(item: object) -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Protocol, TypeVar
 
-from ftkit.loop.pace import Batch
-
 T_co = TypeVar("T_co", covariant=True)
+
+UNTRAINED = (
+    "the job has ended with %s UNTRAINED, because replicas were absent, the batch has shrunk, and each epoch "
+    "keeps its len(loader) steps. To train on every sample, use the planned batch (docs/planned-batch.md)"
+)
 
 
 class BatchSource(Protocol[T_co]):
@@ -27,6 +30,3 @@ class BatchSource(Protocol[T_co]):
 
     def draw(self, epoch: int | None, /) -> T_co | None:
         """Return this rank's next batch, or None at the end. `epoch` is None outside the body of `epochs`."""
-
-    def place_in_plan(self, later_epochs: int | None, /) -> Batch | None:
-        """Return the place of the latest batch, if the schedulers may have to wait for the plan."""

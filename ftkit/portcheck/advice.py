@@ -68,7 +68,7 @@ NEVER_LACKS = (
     "follow the error's advice; or, if min_replicas is the planned number, check with --groups 1, because "
     "the check otherwise removes replicas"
 )
-PLANNED = "set planned_epochs=True"
+PLANNED = "give the loader a length, or limit the loop with {manager}.steps"
 WORLD_SIZE = "take the world size from {manager}.planned_world_size"
 VARIABLE = f"WORLD_SIZE counts only one replica's ranks, so {WORLD_SIZE}"
 LENGTH = "take len(loader) from the prepared loader"

@@ -32,7 +32,6 @@ from ftkit.data.sources.sharding import unsharded
 from ftkit.data.stateful import redirect_state
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.loop.iterations import part_of
-from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.preparation.attributes import ModelAttributes
 from ftkit.preparation.parts.running import Parts
@@ -44,14 +43,9 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.optimizer_state import is_zero
 from ftkit.telemetry.audible import AboutResult
 
-_UNCOUNTED_OVERRUN = AboutResult(
-    "this epoch takes more steps than the planned %d, because replicas are or were absent. Outside of "
-    "epochs(), ftkit does not know where the plan ends, so a scheduler may pass that end. Set "
-    "planned_epochs=True (--planned-epochs) to end each epoch after len(loader) steps"
-)
 _NO_LENGTH = AboutResult(
     "replicas are absent, so this epoch takes more steps than planned. The loader has no length, so ftkit "
-    "cannot hold a scheduler at the end of its plan. If it steps with each batch, limit the loop with "
+    "cannot end the epoch earlier. If a scheduler steps with each batch, limit the loop with "
     "manager.steps(n), or make the schedule constant after its end"
 )
 _NESTED = (
@@ -341,33 +335,26 @@ class _TrainingBatches:
         if (drawn := self._batches.draw()) is None:
             return None
         announce(drawn.draw.start.index)
+        self._check_length()
         if self._traces is None:
             return [drawn.batch]
         self._traces.note_draw()
         return [Parts(self._prepared.manager, drawn, self._traces, self.move)]
 
-    def place_in_plan(self, later_epochs: int | None) -> Batch | None:
+    def _check_length(self) -> None:
         loops = self._loops
         batches = self._batches
         if not batches.index or self._measured_in != loops.script.epoch:
             self._length, self._measured_in = length_of(batches), loops.script.epoch
-        planned = self._length
-        self._prepared.read_ahead.note_draw(self._name, ends=later_epochs is not None and planned is not None)
-        if planned and later_epochs is not None:
-            return Batch(batches.index + 1, planned, batches.is_at_end, later_epochs)
-        if planned and batches.index >= planned and not loops.script.is_running:
-            loops.warn(_UNCOUNTED_OVERRUN, planned)
-        elif batches.due and later_epochs is not None and (later_epochs or loops.script.epoch):
-            return Batch(batches.index + 1, 0, batches.is_at_end, later_epochs, batches.due)
-        elif later_epochs is not None and loops.small.schedules() and self._lacks_replicas():
+        in_epochs = loops.script.counts_only_epochs
+        self._prepared.read_ahead.note_draw(self._name, ends=in_epochs and self._length is not None)
+        if in_epochs and not self._length and loops.small.schedules() and self._lacks_replicas():
             loops.warn(_NO_LENGTH)
-        return None
 
     def _lacks_replicas(self) -> bool:
         manager = self._prepared.manager
-        members = adapter_interface(manager).step_members()
-        is_short = len(members) < manager.planned_replicas() and not manager.settings.planned_batch
-        return manager.iteration_counts() and is_short
+        is_short = len(adapter_interface(manager).step_members()) < manager.planned_replicas()
+        return manager.iteration_counts() and is_short and passes_of(manager).planned.shrinks
 
 
 class PreparedLoader(LoaderProxy):
@@ -472,9 +459,7 @@ class PreparedLoader(LoaderProxy):
         """Whether the current training loop has drawn its last batch from this loader.
 
         A script that accumulates gradients reads this on all replicas, to step after an epoch's last batch.
-        The schedulers' plan then includes that step.
         """
-        self._loops.pace.declare(Rest.STEPPED)
         return self._prepared.is_training() and self._loops.is_at_end(self._source)
 
     def __len__(self) -> int:

@@ -135,10 +135,10 @@ def train(model, optimizer, rows):
     optimizer.step()
 
 
-def in_epochs(make_loader, path, resume, **settings):
+def in_epochs(make_loader, path, resume):
     net = Net()
     counts = {"steps": 0}
-    with ftkit.Manager(state={"counts": counts}, **settings) as manager:
+    with ftkit.Manager(state={"counts": counts}) as manager:
         adam = torch.optim.AdamW(net.parameters(), lr=0.05)
         model, optimizer, loader = ftkit.prepare(manager, net, adam, make_loader())
         for epoch in manager.epochs(EPOCHS):
@@ -192,7 +192,7 @@ KINDS = {
     "counting_stream": partial(in_epochs, with_counting_stream),
     "lanes": partial(in_epochs, partial(with_lanes, Lane)),
     "replayed_lanes": partial(in_epochs, partial(with_lanes, replayed_lane)),
-    "planned_epochs": partial(in_epochs, with_sampler, planned_epochs=True),
+    "planned_epochs": partial(in_epochs, with_sampler),  # Releases up to 0.9.0 have had that setting.
     "prepared_steps": in_steps,
     "global_batch": global_batch,
     "lightning_stream": partial(on_a_stream, programs.lightning),

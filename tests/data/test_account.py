@@ -67,7 +67,7 @@ def test_the_trained_share_counts_an_absent_replica_across_a_resume(replicas, tm
     def run(stop, manager, _):
         Script(DataLoader(torch.arange(400), 4), manager=manager, stop=stop).run(1)
 
-    options = {"checkpoint_dir": str(tmp_path), "expected_replicas": 2, "planned_epochs": True}
+    options = {"checkpoint_dir": str(tmp_path), "expected_replicas": 2}
     replicas(2, partial(run, 20), **options)
     replicas(1, partial(run, None), join_timeout=0.1, accept_changes=True, **options)
     main(["report", str(tmp_path)])

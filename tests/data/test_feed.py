@@ -1,6 +1,4 @@
-"""The replicas skip the same batches, and planned epochs keep the queue of batches."""
-
-import dataclasses
+"""The replicas skip the same batches, and an epoch that ends early keeps the queue of batches."""
 
 import pytest
 import torch
@@ -9,6 +7,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
 from ftkit.core.triage import Data
+from ftkit.manager import passes_of
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
 from tests.support.batches import CASES, case
@@ -48,7 +47,7 @@ def test_all_replicas_skip_the_batch_that_one_of_them_names(replicas, make):
 
 
 @pytest.mark.parametrize(("framework", "name"), [one for one in CASES if "stream" not in one[1]])
-def test_planned_epochs_have_the_length_and_the_queue_of_ddp_through_an_absence(framework, name):
+def test_epochs_have_the_length_and_the_queue_of_ddp_through_an_absence(framework, name):
     job, expected = case(framework, name)
     found, length = [], len(expected[0])
     for step in range(4 * length):
@@ -56,8 +55,6 @@ def test_planned_epochs_have_the_length_and_the_queue_of_ddp_through_an_absence(
             job.kill(1)
         if step == 2 * length + 1:
             job.join(1)
-        for process in job.replicas.values():
-            process.manager.settings = dataclasses.replace(process.manager.settings, planned_epochs=True)
         found += [batch for batch in job.step() if batch is not None]
         for process in job.replicas.values():
             assert process.batches.index == step % length
@@ -68,35 +65,37 @@ def test_planned_epochs_have_the_length_and_the_queue_of_ddp_through_an_absence(
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", [3, 4, 6, 8])
 @pytest.mark.parametrize("make", [torchs, ftkits])
-def test_half_of_the_replicas_train_two_passes_in_four_planned_epochs(
-    tmp_path, monkeypatch, caplog, make, stop
-):
+def test_half_of_the_replicas_train_two_passes_in_four_epochs(tmp_path, monkeypatch, caplog, make, stop):
     def head(loader, epoch):
-        assert len(loader) == 4 or not settings
+        assert len(loader) == 4
         if make is torchs:
             loader.sampler.set_epoch(10 + epoch)
 
     monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
-    settings = {}
-    expected = Script(make).run(2, head=head)
-    settings = {"planned_epochs": True, "checkpoint_dir": tmp_path}
+    whole = Script(make, planned_batch=False)
+    passes_of(whole.manager).planned.shrinks = False
+    expected = whole.run(2, head=head)
+    settings = {"planned_batch": False, "checkpoint_dir": tmp_path}
     seen = Script(make, stop=stop, **settings).run(4, head=head)
     assert seen + Script(make, fails=[7, 11], **settings).run(4, head=head) == expected
     assert " 32 samples" in caplog.messages[-1]
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-@pytest.mark.parametrize(("saves", "loads"), [(False, True), (True, True), (True, False)])
-def test_a_strict_load_accepts_a_position_with_or_without_planned_epochs(tmp_path, monkeypatch, saves, loads):
-    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
-    first = Script(ftkits, stop=6, planned_epochs=saves, checkpoint_dir=tmp_path / "own")
+@pytest.mark.parametrize("planned", [1, 2])
+def test_a_strict_load_accepts_a_position_with_or_without_a_limit(tmp_path, monkeypatch, planned):
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: planned)
+    first = Script(ftkits, stop=6, planned_batch=False, checkpoint_dir=tmp_path / "own")
     first.run()
     dcp.save({"data": first.loader}, checkpoint_id=tmp_path / "dcp", no_dist=True)
-    with ftkit.Manager(alone=True, planned_epochs=loads) as manager:
+    with ftkit.Manager(alone=True, planned_batch=False) as manager:
         loader = ftkits(manager)
         dcp.load({"data": loader}, checkpoint_id=tmp_path / "dcp", no_dist=True)
         place = loader._cursor.ledger.place
-        assert (place.within.position, place.loop, place.index) == ((12, 1, 2) if saves else (12, 0, 3))
+        assert place == first.loader._cursor.ledger.place
+        assert (place.within.position, place.loop, place.index) == (
+            (12, 1, 2) if planned == 2 else (12, 0, 6)
+        )
 
 
 @pytest.mark.slow

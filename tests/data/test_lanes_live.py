@@ -31,17 +31,15 @@ def numbers(num_lanes=4, total=40):
     return DataLoader(Lanes(lambda lane, count: range(lane, total, count), num_lanes), 2)
 
 
-@pytest.mark.parametrize("planned", [False, True])
-def test_a_peek_a_failed_step_and_a_resume_change_no_batch(tmp_path, planned, caplog):
+def test_a_peek_a_failed_step_and_a_resume_change_no_batch(tmp_path, caplog):
     whole = Script(numbers()).run()
     assert sorted(whole[:40]) == sorted(whole[40:]) == [*range(40)]
-    settings = {"checkpoint_dir": str(tmp_path), "planned_epochs": planned}
+    settings = {"checkpoint_dir": str(tmp_path)}
     parts = [
         Script(numbers(), stop=stop, fails=[3, 19], **settings).run(before=lambda loader: next(iter(loader)))
         for stop in (7, 20, None)
     ]
     assert [sample for part in parts for sample in part] == whole
-    assert ("planned_epochs has no effect" in caplog.text) == planned
     assert "not divided into lanes" not in caplog.text
 
 

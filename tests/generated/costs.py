@@ -55,5 +55,5 @@ def measure(spec: Spec, folder: Path, etcd: str) -> tuple[Counter[str], Counter[
         job.run(etcd)
     spec = replace(spec, planned_batch=False)  # The original has no parts.
     with Torchrun(spec, folder / "torch", _PROLOGUE + render.original(spec)) as oracle:
-        oracle.run(0, [], [], {}, [])
+        oracle.run(0, [], {}, [])
     return _steady(job.folder), _steady(oracle.folder)

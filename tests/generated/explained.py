@@ -45,7 +45,6 @@ def _expected(spec: Spec, last_faults: Sequence[Fault]) -> list[str]:
     loses_writer_at_break = spec.stops_early and any(map(_kills_first_replica, last_faults))
     has_open_schedule = spec.scheduler != "none" and not spec.has_length
     conditions = {
-        "planned_epochs has no effect": spec.loader == "lanes" and spec.planned_epochs,
         "of the passes are idle": spec.has_parts and (spec.faults or spec.plan == "uneven"),
         "keeps the planned batch of its checkpoint": restarts
         and spec.resumes_on == "fewer"
@@ -59,7 +58,7 @@ def _expected(spec: Spec, last_faults: Sequence[Fault]) -> list[str]:
         and "anneal" in spec.head + spec.tail,
         "is not divided into lanes": spec.divides_stream,
         "because each replica reads its own data": spec.faults and spec.divides_stream,
-        "has no length, so ftkit cannot hold a scheduler": spec.faults and has_open_schedule,
+        "has no length, so ftkit cannot end the epoch": spec.faults and has_open_schedule,
         # The others have gone on while this replica was frozen in a validation.
         "the other replicas are not exchanging values now": freezes,
         # The script asks Trainer to resume even at its first start.

@@ -28,7 +28,6 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "seeding": ("common", "none", "rank"),
     },
     "loops.md": {
-        "planned_epochs": _ON,
         "has_head": _ON,
         "has_tail": _ON,
         "renews_loader": _ON,

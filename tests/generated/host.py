@@ -26,7 +26,7 @@ from torch._dynamo.utils import counters
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from tests.generated.spec import PHASES, Fault, Spec
 from tests.generated.writers import WRITTEN
@@ -114,9 +114,7 @@ class Oracle(Host):
         super().__init__(order)
         self._step = 0
         self._groups: list[object] = []
-        self._planned_rate = None
         self._batches_before = 0
-        register_optimizer_step_pre_hook(self._impose_rate)
         register_module_forward_pre_hook(self._swap_batch)
         if lost := order["lost_plateaus"]:
             step = ReduceLROnPlateau.step
@@ -145,13 +143,8 @@ class Oracle(Host):
         # DDP's reducer can deadlock if it drops the last reference to a group that the script has destroyed.
         self._groups.append(dist.group.WORLD)
 
-    def _impose_rate(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if self._step < len(self.order["rates"]) and not _is_second(optimizer):
-            self._planned_rate = optimizer.param_groups[0]["lr"]
-            optimizer.param_groups[0]["lr"] = self.order["rates"][self._step]
-
     def on_update(self, optimizer: torch.optim.Optimizer) -> None:
-        self.note("update", batches=self.batches, planned_rate=self._planned_rate, **self.update)
+        self.note("update", batches=self.batches, **self.update)
         self._step += 1
         self._batches_before += len(self.batches)
         self.forget_batches()

@@ -169,12 +169,11 @@ class Torchrun(_Processes):
     def run(
         self,
         seed: int,
-        rates: list[float],
         factors: list[list[float]],
         second_turns: dict,
         lost_plateaus: list[int],
     ) -> None:
-        """Run to the end. All ranks start from `seed`, and `rates` override the script's learning rates.
+        """Run to the end. All ranks start from `seed`.
 
         `factors` are the weights of each rank's batches, which are 1 by default. `second_turns` holds the
         batches of all ranks for the steps whose second optimizer has other batches than the first. A
@@ -186,7 +185,7 @@ class Torchrun(_Processes):
         if self.spec.front in ("fabric", "lightning"):  # They build DDP on a stream for which nothing waits.
             env["EMULATED_NCCL_ALLOW"] = "race"
         for rank in range(size):
-            order = {"name": f"rank{rank}", "script": "train.py", "seed": seed, "rates": rates}
+            order = {"name": f"rank{rank}", "script": "train.py", "seed": seed}
             order |= {"rank": rank % self.spec.ranks, "factors": factors and factors[rank]}
             order["second_turns"] = {step: batches[rank][0] for step, batches in second_turns.items()}
             order["lost_plateaus"] = lost_plateaus

@@ -169,17 +169,11 @@ def _compare(job: Job, folder: Path) -> None:
     is_whole &= not seconds
     _check_samples(spec, steps, is_whole=is_whole)
     replays = not (is_whole and _has_fixed_order(spec))
-    # In a longer epoch, a schedule waits at the end of its plan. No script for torchrun does that.
-    is_longer = not is_whole and spec.scheduler == "step" and not spec.has_fixed_epochs
-    is_longer &= spec.loader != "lanes"  # They have no plan, so the schedule runs on.
-    rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
     with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
         (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
-        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps), seconds, _lost_plateaus(job))
+        oracle.run(steps[0].seeds[0], _factors(spec, steps), seconds, _lost_plateaus(job))
     updates = [process.notes("update") for process in oracle.processes]
     _check_steps(spec, steps, updates)
-    if is_longer:
-        _check_rates(spec, rates, [update["planned_rate"] for update in updates[0]])
     _check_ends(job, oracle.processes)
     _check_log(job, folder)
 
@@ -335,16 +329,17 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
             _require(length == spec.steps_per_epoch, f"epochs: epoch {epoch} has {length} steps")
         passes.append([rows for step in found for rows in _distinct([*_dealt(spec, step)])])
     size = spec.batches * spec.world
-    continues = (spec.has_fixed_epochs or spec.loader == "ftkit") and not is_whole
+    is_cut = spec.has_fixed_epochs and not is_whole
+    continues = is_cut and not spec.renews_loader
     if continues:  # The next epoch continues the pass over the data.
         batches = [rows for found in passes for rows in found]
         passes = [batches[start : start + size] for start in range(0, len(batches), size)]
     for number, batches in enumerate(passes):
         samples = [sample for rows in batches for sample in rows]
-        is_last = number == len(passes) - 1 and continues
-        _require(is_last or len(batches) == size, f"samples: pass {number} has {len(batches)} batches")
+        is_partial = number == len(passes) - 1 if continues else is_cut  # A new loader begins a new pass.
+        _require(is_partial or len(batches) == size, f"samples: pass {number} has {len(batches)} batches")
         padding = max(size * BATCH - spec.samples, spec.world - 1 if spec.samples % spec.world else 0)
-        least = len(samples) - padding if is_last or spec.drop_last else spec.samples
+        least = len(samples) - padding if is_partial or spec.drop_last else spec.samples
         different = len(set(samples))
         _require(different >= least, f"samples: pass {number} has {different} different samples, not {least}")
     repeats_order = spec.renews_loader and spec.front == "fabric"  # Each new loader sets the epoch 0.
@@ -397,14 +392,6 @@ def _check_steps(spec: Spec, steps: list[Step], updates: list[list[dict]]) -> No
                 found = f"rank {place} has {commit[name]} in step {number}"
                 _require(_close(commit[name], expected[name]), f"{name}: {found}, not {expected[name]}")
     _require(len(steps) == len(updates[0]), f"steps: the job has made {len(steps)}, not {len(updates[0])}")
-
-
-def _check_rates(spec: Spec, rates: list[float], planned: list[float]) -> None:
-    """Require that a schedule takes its planned values in order, and none beyond its plan."""
-    taken = [rate for rate, _ in groupby(rates)]
-    _require(_close(taken, planned[: len(taken)]) and min(taken) > 0, f"rate: the schedule is {rates}")
-    total = (spec.epochs + spec.stops_early) * spec.steps_per_epoch
-    _require(len(taken) >= min(len(rates), total) - spec.epochs, f"rate: the schedule waits early: {rates}")
 
 
 def _check_ends(job: Job, oracle: list[Process], tolerance: float = TOLERANCE) -> None:

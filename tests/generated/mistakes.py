@@ -41,14 +41,14 @@ class Port:
     mistake: Mistake | None = None
 
 
-_USUAL = {"samples": 48, "planned_epochs": True, "seeding": "rank", "augments": True, "optimizer": "adamw"}
+_USUAL = {"samples": 48, "seeding": "rank", "augments": True, "optimizer": "adamw"}
 SCRIPTS = {
     "averaged": {"scheduler": "step", "ema": True, "scales_rate": True, "clips": True, "logger": "file"},
     "validated": {"epochs": 4, "tail": ("validate",), "stops_early": True, "logger": "best"},
     "annealed": {"head": ("anneal",), "tail": ("shrink", "validate"), "scheduler": "plateau"},
     "counted": {"scheduler": "count", "values": ("number", "array")},
     "indexed": {"scheduler": "index", "accumulate": 2, "samples": 96, "buffers": "batchnorm"},
-    "stepped": {"loader": "none", "seeding": "common", "planned_epochs": False, "scheduler": "count"},
+    "stepped": {"loader": "none", "seeding": "common", "scheduler": "count"},
 }
 """The right ports. Each front end gets those features of a script that it can have."""
 
@@ -104,13 +104,6 @@ MISTAKES = (
         "averaged",
         "set_epoch",
         {"plain": ((r"(sampler.set_epoch\(epoch\))", r"if dist.is_initialized():\n        \1"),)},
-    ),
-    Mistake(
-        "unplanned-epochs",
-        7,
-        "counted",
-        "planned_epochs",
-        {f"{_OWN} lightning": ((r"(, )?planned_epochs=True", ""),)},
     ),
     Mistake(
         "unprepared-scheduler",

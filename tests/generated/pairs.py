@@ -78,7 +78,7 @@ def _surroundings(pair: Pair) -> Iterator[Row]:
     loaders = [value for name, value in pair if name == "loader"] or LOADERS
     needed = {"plan": "multiple"} if "resumes_on" in dict(pair) else {}
     needed |= {"optimizer": "adamw"} if pair == (("fused", True), ("layout", "shards")) else {}
-    for more in ((), ("planned_epochs",), ("waits",), ("drop_last",), ("planned_epochs", "waits")):
+    for more in ((), ("waits",), ("drop_last",)):
         for front, loader in product(fronts, loaders):
             yield {"front": front, "loader": loader, **needed, **dict.fromkeys(more, True), **dict(pair)}
 

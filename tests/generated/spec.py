@@ -112,7 +112,6 @@ class Spec:
     stops_early: bool = False
     logger: str = "none"
     """The writer logs to a "file" or to a "tracker" of Accelerate, or it saves the "best" model."""
-    planned_epochs: bool = False
     planned_batch: bool = False
     """Whether the job has that setting. The script then also has dropout, and augments its samples."""
     plan: str = "replicas"
@@ -200,8 +199,7 @@ class Spec:
     @property
     def has_fixed_epochs(self) -> bool:
         """Whether an epoch keeps its number of steps while a replica is absent."""
-        is_planned = self.planned_epochs or self.planned_batch
-        return (is_planned and self.has_length) or self.front == "trainer" or self.loader == "none"
+        return (self.has_length and self.local == "none") or self.front == "trainer" or self.loader == "none"
 
     @property
     def has_parts(self) -> bool:
@@ -240,7 +238,7 @@ def objections(spec: Spec) -> list[str]:
     """Return all reasons against a spec."""
     has_loop, work = spec.front in OWN_LOOP, {*spec.head, *spec.tail}
     validates = "validate" in spec.tail
-    has_epochs = spec.planned_epochs or spec.scheduler in ("epoch", "index") or work or spec.workers
+    has_epochs = spec.scheduler in ("epoch", "index") or work or spec.workers
     kinds = {fault.kind for fault in spec.faults}
     has_state = spec.values or spec.ema or spec.objects or work
     has_two, is_local = spec.second_optimizer != "none", spec.local != "none"
@@ -250,7 +248,6 @@ def objections(spec: Spec) -> list[str]:
         "local training has no loop over epochs or steps": is_local
         and (
             work
-            or spec.planned_epochs
             or spec.renews_loader
             or ((spec.loader == "none" or spec.scheduler not in ("none", "step")) and not spec.by_hand)
         ),
@@ -288,9 +285,6 @@ def objections(spec: Spec) -> list[str]:
         "only a loop over epochs can renew its loader, and a seeded one would repeat its order": (
             spec.renews_loader and (spec.front == "trainer" or spec.loader in ("none", "generator"))
         ),
-        "a new loader cannot continue the pass of the previous one": spec.renews_loader
-        and spec.planned_epochs
-        and not spec.waits,
         "the framework makes the sampler": spec.loader == "sampler"
         and spec.front in ("accelerate", "trainer"),
         "Trainer makes the loader": spec.front == "trainer"
@@ -303,8 +297,8 @@ def objections(spec: Spec) -> list[str]:
         "the rate needs the loader's length": spec.scheduler == "index" and not spec.has_length,
         "the oracle needs whole batches where they are dealt out": spec.is_dealt
         and spec.samples % (spec.world * BATCH),
-        "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
-        and not (spec.has_fixed_epochs or spec.by_hand or (spec.planned_epochs and spec.waits)),
+        "a rate that the script computes needs the loader's length": spec.scheduler in ("count", "index")
+        and not (spec.has_fixed_epochs or spec.by_hand),
         "Lightning repeats a step without the hooks between its batches": spec.front == "lightning"
         and spec.objects
         and spec.accumulate > 1,
@@ -368,12 +362,9 @@ def objections(spec: Spec) -> list[str]:
         "the start of an epoch restores neither the step nor an unfinished pass": spec.own_resume
         and spec.front == "plain"
         and spec.loader != "none"
-        and (
-            spec.scheduler == "count"
-            or (not spec.waits and (spec.planned_epochs or spec.scheduler == "step"))
-        ),
+        and (spec.scheduler == "count" or (not spec.waits and (spec.has_length or spec.scheduler == "step"))),
         "Trainer has one kind of schedule": spec.front == "trainer"
-        and (spec.scheduler not in ("none", "step") or spec.scales_rate or spec.planned_epochs),
+        and (spec.scheduler not in ("none", "step") or spec.scales_rate),
         "Lightning counts the batches": spec.front == "lightning" and spec.scheduler == "index",
         "decisions need a validation": (spec.stops_early or spec.scheduler == "plateau") and not validates,
         "the best model needs a validation": spec.logger == "best" and not validates,
@@ -495,7 +486,6 @@ def draw(seed: int) -> Spec:
         "drop_last": chance(0.25),
         "workers": int(chance(0.08)),
         "epochs": dice.choice((3, 4)),
-        "planned_epochs": chance(0.5),
         "accumulate": dice.choice((1, 1, 2, 3)),
         "optimizer": dice.choice(("sgd", "adamw", "rounding")),
         "head": some(WORK, 0.2),
@@ -518,7 +508,7 @@ def draw(seed: int) -> Spec:
 
 
 def _has_rare_stream(spec: Spec) -> bool:
-    has_options = spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last
+    has_options = spec.workers or spec.accumulate > 1 or spec.drop_last
     return spec.loader == "stream" and bool(has_options or spec.front not in ("plain", "accelerate"))
 
 

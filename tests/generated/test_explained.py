@@ -17,10 +17,9 @@ FREEZE = (Fault("freeze", step=3),)
 @pytest.mark.parametrize(
     ("warning", "spec", "change"),
     [
-        ("planned_epochs has no effect", Spec(loader="lanes", planned_epochs=True), {"loader": "sampler"}),
         ("the stream is not divided into lanes", Spec(front="fabric", loader="stream"), {"front": "plain"}),
         (
-            "the loader has no length, so ftkit cannot hold a scheduler",
+            "the loader has no length, so ftkit cannot end the epoch",
             Spec(loader="stream", scheduler="step", faults=KILL),
             {"scheduler": "none"},
         ),

@@ -59,7 +59,7 @@ def test_a_failed_first_update_does_not_cost_a_replica_the_seed(etcd_url, tmp_pa
     """The clipping repeats the first update. A heal follows, and the second update settles the seed."""
     spec = replace(KILLED, front="accelerate", loader="lanes", samples=216, drop_last=True, faults=())
     spec = replace(spec, second_optimizer="turns", clips=True, plan="uneven", ranks=2, shards=True)
-    verdict = judge(replace(spec, planned_epochs=True), tmp_path, etcd_url)
+    verdict = judge(spec, tmp_path, etcd_url)
     assert verdict.outcome == "equal", verdict
 
 

@@ -40,7 +40,6 @@ FOUND = {
         head=("reset", "validate", "history"),
         tail=("validate", "history", "barrier"),
         logger="file",
-        planned_epochs=True,
         faults=(Fault("kill", 4, delay=24, absence=2),),
     ),
     "a-new-loader-after-a-resume": Spec(
@@ -77,7 +76,7 @@ FOUND = {
         )
         for front in FRONTS
     },
-    "sampler-of-one-rank": Spec(front="fabric", scheduler="step", planned_epochs=True),
+    "sampler-of-one-rank": Spec(front="fabric", scheduler="step"),
 }
 """Small scripts for faults that seeds have found. They stay the same when the generator changes."""
 pytestmark = pytest.mark.timeout(400)

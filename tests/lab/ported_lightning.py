@@ -55,7 +55,7 @@ points = torch.randn(128, 4)
 loader = DataLoader(TensorDataset(points, points.sum(1, keepdim=True)), 8, shuffle=True)
 trainer = lightning.Trainer(
     accelerator="cpu",
-    strategy=FtkitStrategy(planned_epochs=True),
+    strategy=FtkitStrategy(),
     max_epochs=3,
     callbacks=[WarmUp()],
     logger=False,

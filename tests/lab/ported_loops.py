@@ -32,7 +32,7 @@ def set_up():
     if has("original"):
         dist.init_process_group("gloo")
         return None, nn.parallel.DistributedDataParallel(net), optimizer
-    manager = ftkit.Manager(planned_epochs=True)
+    manager = ftkit.Manager()
     return manager, *ftkit.prepare(manager, net, optimizer)
 
 
@@ -187,7 +187,7 @@ def accelerated():
     """Stop and save by a number of steps, as the examples of transformers do."""
     from ftkit.accelerate import Accelerator
 
-    accelerator = Accelerator(cpu=True, planned_epochs=True)
+    accelerator = Accelerator(cpu=True)
     model, optimizer, loader = accelerator.prepare(
         net, torch.optim.SGD(net.parameters(), 0.01), DataLoader(points, 4)
     )

@@ -56,7 +56,6 @@ if has("original"):
 else:
     manager = ftkit.Manager(
         state={"best": best} | ({} if has("unregistered-ema") else {"ema": ema}),
-        planned_epochs=not has("whole-passes"),
         etcd=os.environ["USERS_ETCD"],
         job="users-job",
         checkpoint_dir="users-checkpoints",

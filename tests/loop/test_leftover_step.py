@@ -51,16 +51,15 @@ def train(trained, *, is_stream=False, breaks=False, fails_in=1, crashes=False, 
                 update()
 
 
-@pytest.mark.parametrize("options", [{}, {"planned_epochs": True}, {"is_stream": True}, {"breaks": True}])
+@pytest.mark.parametrize("options", [{}, {"is_stream": True}, {"breaks": True}])
 @pytest.mark.parametrize("fails_in", [0, 1])
 def test_no_batch_of_a_failed_leftover_step_is_lost(options, fails_in):
     train(trained := [], fails_in=fails_in, **options)
     assert trained == [*range(SIZE)] * 4
 
 
-@pytest.mark.parametrize("planned_epochs", [False, True])
-def test_a_replica_that_receives_the_state_after_that_step_reads_the_same_batches(tmp_path, planned_epochs):
-    settings = {"checkpoint_dir": str(tmp_path), "planned_epochs": planned_epochs}
+def test_a_replica_that_receives_the_state_after_that_step_reads_the_same_batches(tmp_path):
+    settings = {"checkpoint_dir": str(tmp_path)}
     trained = []
     with suppress(Crash):
         train(trained, crashes=True, **settings)

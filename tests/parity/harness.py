@@ -158,7 +158,6 @@ def run_ftkit(
     etcd: str,
     *,
     killed: bool,
-    planned_epochs: bool = False,
 ) -> list[dict]:
     """Return the result of each rank, or nothing if ftkit refuses the situation as it should."""
     kill = situation.kill() if killed else None
@@ -168,7 +167,6 @@ def run_ftkit(
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
     settings |= {"REHEARSE": 1}
-    settings |= {"PLANNED_EPOCHS": 1} if planned_epochs else {}
 
     with Job(situation, folder) as job:
         start = partial(job.start_replica, settings)

@@ -27,10 +27,10 @@ OTHERS = """
 def cases():
     for one in FROM_LENGTH:
         mark = pytest.mark.slow if one is FROM_LENGTH[0] else pytest.mark.extended
-        yield pytest.param(one, (True, False), id=one.name, marks=mark)
+        yield pytest.param(one, id=one.name, marks=mark)
     for one in situations():
         if one.name in OTHERS.split():
-            yield pytest.param(one, (True,), id=one.name, marks=pytest.mark.extended)
+            yield pytest.param(one, id=one.name, marks=pytest.mark.extended)
 
 
 def rates_of(folder, process):
@@ -39,28 +39,10 @@ def rates_of(folder, process):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("situation", "modes"), [*cases()])
-def test_an_absent_replica_changes_no_rate(situation, modes, etcd_url, tmp_path):
+@pytest.mark.parametrize("situation", [*cases()])
+def test_an_absent_replica_changes_no_rate(situation, etcd_url, tmp_path):
     harness.run_oracle(situation, tmp_path / "oracle")
     planned = rates_of(tmp_path / "oracle", "oracle0")
-    for is_planned in modes:
-        warning = {"never_warns" if is_planned else "warns": "Set planned_epochs=True"}
-        absent = replace(situation, rejoins=False, victim=0, moment="before_forward", **warning)
-        folder = tmp_path / str(is_planned)
-        harness.run_ftkit(absent, folder, etcd_url, killed=True, planned_epochs=is_planned)
-        rates = rates_of(folder, "replica1")
-        num_extra = len(rates) - len(planned)
-        assert num_extra == 0 if is_planned else num_extra > 0
-        assert rates == pytest.approx(planned + planned[-1:] * num_extra)
-
-
-REJOINS = ("shuffled_epochs_hold_each_sample_once", "accelerate_gan_loses_a_replica_between_its_updates")
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize("name", REJOINS)
-def test_planned_epochs_give_ddps_weights_if_the_job_waits_for_the_victim(name, etcd_url, tmp_path):
-    situation = next(one for one in situations() if one.name == name)
-    found = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=True, planned_epochs=True)
-    harness.compare(situation, found, harness.run_oracle(situation, tmp_path / "oracle"))
+    absent = replace(situation, rejoins=False, victim=0, moment="before_forward", warns="UNTRAINED")
+    harness.run_ftkit(absent, tmp_path / "ftkit", etcd_url, killed=True)
+    assert rates_of(tmp_path / "ftkit", "replica1") == pytest.approx(planned)

@@ -1,8 +1,9 @@
 """Simulate iterations with several updates through failed steps, bad batches, deaths, joins and resumes.
 
-The real `Iteration` with its `Turns`, `Ledger`, `Script`, `Triage` and `Pace` decide, and `Member` connects
+The real `Iteration` with its `Turns`, `Ledger`, `Script` and `Triage` decide, and `Member` connects
 them as `ftkit.loop` does. Its peer only takes batches, dies and returns. The weights are a count of the
-batches on which each update has trained. Each good batch must count once in each epoch and update.
+batches on which each update has trained. Each good batch must count once in each pass and update, up to
+the place at which the job ends. No epoch may have more iterations than the planned ones.
 
 Only the script knows how many updates it makes. `Turns` must predict which iterations need a savepoint, and
 after which vote the peer may return.
@@ -19,7 +20,6 @@ from ftkit.core.iteration import Iteration
 from ftkit.core.ledger import Deal, Ledger
 from ftkit.core.script import Script, Stage
 from ftkit.core.triage import Action, Data, Measurement, Triage
-from ftkit.loop.pace import Batch, Pace
 from tests.simulation.world import Violation
 
 EPOCHS, BOTH = 3, ("a", "b")
@@ -43,12 +43,14 @@ class Member:
         """The position of a batch whose first update has no finite gradient."""
         self.members = BOTH
         self.weights: Counter = Counter()
-        self.num_calls = self.num_kept = self.num_tries = 0
-        """How often the schedule has advanced, and how many iterations were kept and begun."""
+        self.num_kept = self.num_tries = 0
+        """How many iterations were kept and begun."""
+        self.lengths: Counter = Counter()
+        """The number of kept iterations in each epoch."""
         self.start_process()
 
     def start_process(self) -> None:
-        self.iteration, self.ledger, self.script, self.pace = Iteration(), Ledger(), Script(), Pace()
+        self.iteration, self.ledger, self.script = Iteration(), Ledger(), Script()
         self.triage = Triage(is_on=True, most_faults=30)
         self.skipped: set = set()
         self.turns = self.iteration.turns
@@ -58,13 +60,12 @@ class Member:
 
     def resume(self) -> None:
         position = self.script.position(has_finished=False, skips_tail=True)
-        place, counts = self.ledger.place, self.pace.state_dict()
+        place = self.ledger.place
         lengths, per_batch = self.turns.lengths, self.turns.per_batch
         self.start_process()
         self.turns.load(lengths, per_batch)
         self.script.load(position)
         self.ledger.move_to(place)
-        self.pace.load_state_dict(counts)
         self.script.enter_loop("epochs", EPOCHS)
 
     def run(self) -> None:
@@ -90,23 +91,20 @@ class Member:
             self.turns.begin_batch(lambda: True)
         iteration.open(can_undo=self.turns.has_top or self.turns.is_measuring)
         lengths, self.has_joined = [*self.turns.lengths], False
-        weights, progress, counts = self.weights.copy(), self.script.progress(), self.pace.state_dict()
+        weights, progress = self.weights.copy(), self.script.progress()
         batches = self.draw()
         verdicts = [self.update(number, batches) for number in range(self.num_updates)]
         self.seen[iteration.progress] += 1
         if iteration.must_repeat:
             self.weights = weights
             self.script.return_to(progress)
-            self.take_back_pace(counts)
             self.turns.load(lengths, self.turns.per_batch)
             if any(verdicts) and not self.is_surprised():
                 raise Violation("retries", "an undone iteration has ended a row of failures")
         elif iteration.is_intact:
             self.num_kept += 1
             self.check_top()
-            if self.num_calls != min(self.num_kept, EPOCHS * self.length // 2) - 1:
-                raise Violation("rate", f"iteration {self.num_kept} follows {self.num_calls} calls")
-            self.num_calls += not self.pace.waits
+            self.lengths[self.script.epoch] += 1
         ledger.end_iteration(not iteration.must_repeat)
         self.turns.end_batch(is_whole=iteration.is_intact)
         iteration.close()
@@ -124,20 +122,20 @@ class Member:
         if self.num_kept > 1 and not self.iteration.is_at_top:
             raise Violation("join", f"no replica could join after iteration {self.num_kept}")
 
-    def take_back_pace(self, counts: list) -> None:
-        self.pace.load_state_dict(counts)
-
     def draw(self) -> dict[str, tuple[int, int]]:
         """Deal the next batches, and return the epoch and the position of each taker's."""
         start, takers = self.ledger.head, self.triage.takers(self.members)
+        offset = start.within.position if start.lag and not start.index else 0
+        if start.limit is None and (offset or start.within.holes or self.members != BOTH):
+            start = start.limited(self.length // 2, (start.epoch + 1, offset))
         draw = make_draw(start, [(taker, 0) for taker in takers], self.length, BatchRule())
         batches = {part.taker[0]: (start.epoch, part.first) for part in draw.held_by(takers)}
         if self.skipped & set(batches.values()):
             raise Violation("skip", f"one of {batches} was skipped")
         after = start.drawn(draw.after).wrapped(self.length)
         self.ledger.draw(after, Deal(draw))
-        self.is_last = after.epoch > start.epoch
-        self.pace.draw(Batch(start.index + 1, self.length // 2, self.is_last, self.script.later_epochs))
+        self.ends_pass = after.epoch > start.epoch
+        self.is_last = after.loop > start.loop
         return batches
 
     def update(self, number: int, batches: dict) -> bool:
@@ -150,20 +148,18 @@ class Member:
         fails, resets = dice.random() < 0.08, False
         if dice.random() < 0.1:  # The survivor salvages the step, unless no later one could take the batch.
             self.members = ("a",)
-            fails |= number == 0 and (self.is_last or self.triage.is_searching)
+            fails |= number == 0 and (self.ends_pass or self.triage.is_searching)
         fails |= iteration.is_intact and not iteration.admits(self.members)
         self.turns.take(self.optimizers[number % len(self.optimizers)])
         iteration.end()
         if fails or not self.approves(number, batches):
             iteration.fail()
             iteration.interrupt()
-            self.pace.abort()
             ledger.abort()
             ledger.agree(ledger.proposed)
         else:
             self.weights.update((number, *batches[name]) for name in self.members if name in batches)
             resets = iteration.commit()
-            self.pace.commit()
             self.script.commit()
             if self.form == "counted":
                 self.turns.commit(self.num_kept)
@@ -200,8 +196,18 @@ def simulate(seed: int, seen: Counter | None = None) -> None:
     member = Member(random.Random(seed), Counter() if seen is None else seen)
     member.run()
     good = [at for at in range(member.length) if at != member.bad]
-    wanted = Counter(
-        (n, epoch, at) for n in range(member.num_updates) for epoch in range(EPOCHS) for at in good
-    )
+    if max(member.lengths.values()) > member.length // 2:
+        raise Violation("length", f"the epochs have {[*member.lengths.values()]} iterations")
+    end = member.ledger.place
+    owed = {(end.epoch, at) for span in end.within.holes for at in range(*span)}
+    due = [
+        (epoch, at)
+        for epoch in range(EPOCHS)
+        for at in good
+        if (epoch, at) < (end.epoch, end.within.position)
+    ]
+    if end.epoch < EPOCHS and [*member.lengths.values()][-1] < member.length // 2 and member.bad is None:
+        raise Violation("once", f"the last epoch has ended early, at {end}")
+    wanted = Counter((n, *batch) for n in range(member.num_updates) for batch in due if batch not in owed)
     if member.weights != wanted:
         raise Violation("once", f"lost: {[*wanted - member.weights]}, repeated: {[*member.weights - wanted]}")

@@ -7,10 +7,11 @@ import pytest
 
 from ftkit.core.iteration import Iteration, IterationProgress
 from ftkit.core.ledger import Ledger
+from ftkit.core.place import Place
 from ftkit.core.script import Script
 from ftkit.core.triage import Action, Data, Measurement, Triage
 from ftkit.core.turns import Turns
-from tests.simulation.iterations import BOTH, Member, simulate
+from tests.simulation.iterations import BOTH, simulate
 from tests.simulation.seeds import commit
 from tests.simulation.world import Violation
 
@@ -54,7 +55,7 @@ BUGS = {
     "an undone last batch ends the epoch": ("once", Script, "return_to", lambda *_: None),
     "a draw is final at once": ("once", Ledger, "end_iteration", lambda *_: None),
     "an undone iteration forgets its skips": ("skip", Ledger, "end_iteration", forgets_skips),
-    "an undone iteration counts in the plan": ("rate", Member, "take_back_pace", lambda *_: None),
+    "an absence lengthens the epoch": ("length", Place, "limited", lambda self, *_: self),
     "any commit resets the retries": (
         "retries",
         Iteration,

@@ -133,7 +133,8 @@ class DataLoader:
     Each iteration begins a step and yields its batch. If the step fails, the same samples are yielded again,
     split among the current replicas. The loop ends when all epochs have been trained on. Inside
     `manager.epochs`, it ends with the step that completes the epoch. Calling `iter()` in the middle of a step
-    puts that step's samples back, so they are yielded again.
+    puts that step's samples back, so they are yielded again. If absent replicas shrink the batch, a loop ends
+    after `len(loader)` steps at the latest, and the next epoch begins with the samples that it has left.
 
     **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
     `MicroBatches` of a whole step. The last step of the data may have fewer batches::
@@ -177,7 +178,7 @@ class DataLoader:
     * A batch can span two epochs, so only the very last batch can be short. That batch never has exactly one
       sample, which BatchNorm would reject.
     * `len()` counts the iterations of all `epochs`, or of one epoch if that argument is not set. It assumes
-      the current number of replicas.
+      the planned number of replicas, unless the job has more.
     * Streams, samplers, `drop_last=True` and `persistent_workers=False` are refused. The workers stay alive
       between epochs, so call `close()` to restart them after you have changed the dataset.
     * Avoid drawing from two of these loaders, or from two `ftkit.DistributedSampler`, in one step. If one of
@@ -284,10 +285,6 @@ class DataLoader:
                 gives_up=self._gives_up,
                 **place,
             )
-        elif manager.settings.planned_epochs:
-            raise ConfigError(
-                "local training does not support planned_epochs; each replica steps at its own pace"
-            )
         elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
             self._cursor = self._runtime.allocator.open(self._stream, **place)
         else:
@@ -366,7 +363,7 @@ class DataLoader:
                 raise ConfigError(_SIZED_EARLY)
             announce(self.index or 0)
             if cursor.whole:
-                return MicroBatches(len(draw.parts), partial(self._load, draw), lambda: cursor.lost)
+                return MicroBatches(len(draw.parts), partial(self._load, draw), lambda: cursor.watch.lost)
         return self._load(draw, 0)
 
     def _begin(self) -> None:
@@ -383,7 +380,7 @@ class DataLoader:
         part = taken.parts[number]
         self._loss_scale = taken.loss_scale(part)
         if isinstance(self._cursor, Cursor):
-            self._cursor.hand_out(taken, part, is_last=number == len(taken.parts) - 1)
+            self._cursor.watch.hand_out(taken, part, is_last=number == len(taken.parts) - 1)
         plan = partial(_plan, self._stream, taken, number)
         try:
             return self._prefetcher.get(part.position, plan, partial(_worker_seeds, self._stream, part))
@@ -406,12 +403,13 @@ class DataLoader:
     def __len__(self) -> int:
         """Return the number of iterations over all epochs, or over one epoch if `epochs` is None.
 
-        The result is computed for the number of replicas in the current step. Before the first step, it is
-        computed for `expected_replicas`, so that all replicas get the same length for their learning rate
-        schedules. With `global_batch_size` or the setting `planned_epochs`, the result never changes.
+        The result is computed for the planned number of replicas, so that all replicas get the same length
+        for their learning rate schedules. Further replicas shorten it, and in local training an absent one
+        lengthens it. With `global_batch_size`, the result never changes.
         """
-        present = () if self._manager.settings.planned_epochs else self._runtime.step_members()
-        replicas = len(present) or self._manager.planned_replicas()
+        planned = self._manager.planned_replicas()
+        present = len(self._runtime.step_members()) or planned
+        replicas = max(present, planned) if isinstance(self._cursor, Cursor) else present
         if not self._global_batch_size:
             self._sized_for = self._cursor.takers_per_group
         return -(-(self._stream.total or self._stream.length) // self._per_step(replicas))
@@ -451,7 +449,7 @@ class DataLoader:
         or DiLoCo, this method does nothing, because a dropped batch does not affect the other replicas.
         """
         if isinstance(self._cursor, Cursor):
-            self._cursor.skip()
+            self._cursor.watch.skip()
 
     @property
     def _reached(self) -> int:

@@ -26,6 +26,11 @@ class Taken:
         self.weight = sum(part.weight for part in self.of_group)
 
     @property
+    def is_split(self) -> bool:
+        """Whether several ranks split the batch of this replica."""
+        return self._rule.together > 1
+
+    @property
     def mine(self) -> list[Span]:
         """The positions on which this rank trains. At the end of the data, there may be none."""
         return spans_of(self.parts)

@@ -40,7 +40,7 @@ def check_absence(base: PortRun, run: PortRun) -> Iterator[Finding]:
     has_new_batches = len(set(batches)) == len(batches) and not first.has_loader
     if has_new_batches and len({tuple(update.batch) for update in repeats}) > 1:
         yield failure(repeats[0], "the restarted replica repeats its earlier batches", data_fix(first))
-    is_planned = first.has_planned_epochs or not first.has_loader
+    is_planned = first.has_planned_batch or first.is_indexed or not first.has_loader
     fix = advice.WORLD_SIZE if any(update.has_live_size for update in usual) else ""
     if not is_planned and run.length > base.length:
         fix = advice.PLANNED
@@ -56,9 +56,7 @@ def check_absence(base: PortRun, run: PortRun) -> Iterator[Finding]:
     if is_planned and not (may_stop_early or may_repeat):
         yield from compare_lengths(base, run, fix)
     elif run.length != base.length:
-        has_longer_epochs = not (is_planned or may_repeat) and run.length > base.length
-        hint = " (planned_epochs=True keeps it)" if has_longer_epochs else ""
-        yield Finding(Gravity.NOT_COMPARED, f"the number of steps without a replica{hint}")
+        yield Finding(Gravity.NOT_COMPARED, "the number of steps without a replica")
     if len(victim) < len(before) + 2 and not first.has_loader:
         text = "the replica has returned too late to show whether it repeats its batches; use more steps"
         yield Finding(Gravity.INCONCLUSIVE, text)

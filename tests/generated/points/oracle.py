@@ -58,7 +58,7 @@ def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
         iterations = [first[start : start + size] for start in range(0, len(first), size)]
         _check_samples(shape, iterations)
         if shape.schedule in ("step", "first"):
-            _check_rates(shape, [one[0].rate for one in iterations])
+            _check_rates([one[0].rate for one in iterations])
         else:
             _check_rates_of_epochs(shape, first)
         for turn, (trace, found) in enumerate(zip(traces, result, strict=True)):
@@ -68,7 +68,7 @@ def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
 
 
 def _has_fixed_length(shape: Shape) -> bool:
-    return shape.planned or shape.loop == "iterations" or shape.front == "trainer"
+    return shape.loader not in ("lanes", "stream") or shape.loop == "iterations" or shape.front == "trainer"
 
 
 def _check_mean(shape: Shape, weights: list[float]) -> None:
@@ -84,6 +84,8 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
     uses = Counter(dict.fromkeys(wanted, 0))
     full, is_owed = (4 if shape.body == "accumulate" else 2) * BATCH, False
     for number, updates in enumerate(iterations):
+        if shape.loader == "renewed" and number and iterations[number - 1][0].epoch != updates[0].epoch:
+            uses = Counter(dict.fromkeys(wanted, 0))  # A new loader cannot continue the previous one's pass.
         uses.update(sample for update in updates for sample in update.samples)
         least, most, epoch = min(uses.values()), max(uses.values()), updates[0].epoch
         # An `ftkit.DataLoader`'s step may span two passes. If it loses a batch, the next step must take that.
@@ -93,12 +95,7 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
         _require(is_even, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
         is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
         if is_last and not _has_fixed_length(shape):
-            if shape.loop == "loader":
-                is_whole = least == most == EPOCHS
-            elif shape.loader == "ftkit":  # A step may span two passes, and returns a lost batch to the next.
-                is_whole = abs(uses.total() - (epoch + 1) * len(wanted)) < 4 * BATCH
-            else:
-                is_whole = least == most == epoch + 1
+            is_whole = least == most == epoch + 1
             _require(is_whole, f"samples: after epoch {epoch}, their uses are {[*uses.values()]}")
     epochs = [updates[0].epoch for updates in iterations]
     planned = [n * EPOCHS // shape.iterations * (shape.loop == "epochs") for n in range(shape.iterations)]
@@ -106,11 +103,10 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
     _require(is_right and epochs == sorted(epochs), f"epochs: the iterations are in the epochs {epochs}")
 
 
-def _check_rates(shape: Shape, rates: list[float]) -> None:
-    """Require that the schedule advances once per iteration, and waits only at the end of its plan."""
+def _check_rates(rates: list[float]) -> None:
+    """Require that the schedule advances once per iteration."""
     calls = [round(model.rate(0) / rate) - 1 for rate in rates]
-    last = math.inf if shape.loader == "lanes" else shape.iterations - 1  # Lanes have no plan.
-    _require(calls == [min(n, last) for n in range(len(calls))], f"rate: the schedule has taken {calls}")
+    _require(calls == [*range(len(calls))], f"rate: the schedule has taken {calls}")
 
 
 def _check_rates_of_epochs(shape: Shape, trace: tuple[Update, ...]) -> None:

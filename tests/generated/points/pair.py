@@ -100,8 +100,6 @@ class Run:
         self._settings |= {"expected_replicas": 2, "min_replicas": self._least}
         self._settings |= {"rehearse": False, "copy_ahead": False, "check_gradients": shape.poisoned}
         self._settings["timeout"] = 100 * PATIENCE_S  # A job that needs a timeout to go on counts as hung.
-        if shape.planned:
-            self._settings["planned_epochs"] = True
         if fault in _RESUMES:
             self._settings["checkpoint_dir"] = str(pair.folder / "checkpoints")
         self.results: list[list[dict]] = []

@@ -40,7 +40,6 @@ class Shape:
     one update for each of its samples."""
     batches: int = 4
     """The number of batches in a pass. With an odd number, one replica runs out first."""
-    planned: bool = False
     poisoned: bool = False
     """Whether one sample has no finite gradient in the first turn, so that `check_gradients` skips it."""
     victim: int = 1
@@ -87,16 +86,12 @@ def draw(seed: int) -> Shape:
     batches = dice.choice((4, 6) if is_padded else (4, 5))
     if body == "accumulate":
         batches = 6 if loop == "epochs" and loader != "ftkit" else 8
-    has_plan = loop == "epochs" and front != "trainer" and loader not in ("lanes", "stream", "renewed")
-    planned = has_plan and dice.random() < 0.4
     may_skip = front == "plain" and loader in ("sequential", "lanes", "stream", "ftkit")
     poisoned = may_skip and body in ("update", "turns") and dice.random() < 0.25
-    shape = Shape(
-        front, loader, loop, body, batches, planned, poisoned, dice.randrange(2), dice.randint(1, 16)
-    )
+    shape = Shape(front, loader, loop, body, batches, poisoned, dice.randrange(2), dice.randint(1, 16))
     if front == "plain" and dice.random() < (0.4 if loader == "ftkit" else 0.1):
         # Such a loop undoes no committed update.
-        shape = replace(shape, loader="ftkit", loop="loader", body="update", planned=False, batches=6)
+        shape = replace(shape, loader="ftkit", loop="loader", body="update", batches=6)
         schedule = dice.choice(SCHEDULES)
         return replace(shape, schedule=schedule, poisoned=poisoned and schedule == "step")
     return shape
