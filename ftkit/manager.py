@@ -194,12 +194,9 @@ class Manager:
         such as `loss` exist. If the script has left the data loop with `break`, a checkpoint from the code
         after it resumes inside the data loop.
 
-        **Schedulers.** Without a planned batch or `planned_epochs`, an epoch takes more steps while a replica
-        is absent, so a schedule could run past its end. ftkit therefore stops advancing its prepared
-        schedulers at the last planned step of the last epoch. A scheduler with `total_steps` stops at that
-        number, even outside of this loop. For a stream, ftkit knows the last planned step only after one pass
-        over the data. If the job makes a single pass, or uses `ftkit.Lanes`, ftkit can stop only the
-        schedulers with `total_steps`, and warns.
+        **Schedulers.** If absent replicas shrink the batch, an epoch still ends after `len(loader)` steps,
+        so a schedule stays right. A loader without a length, such as one over `ftkit.Lanes`, takes more steps
+        instead. ftkit then warns, and stops only the prepared schedulers with `total_steps` at their end.
 
         **Leaving the loop early.** A joining replica may break out of this loop, or out of `steps`, in an
         iteration that was not committed, while its peers train on. ftkit then makes it fail as soon as it

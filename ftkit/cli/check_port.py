@@ -87,7 +87,6 @@ exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid comm
 _SETTINGS = (
     "planned_world_size",
     "planned_batch",
-    "planned_epochs",
     "timeout",
     "rehearse",
     "replicated_ranks",

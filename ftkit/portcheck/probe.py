@@ -307,7 +307,6 @@ class Probe(UpdateRecorder, Feature):
             framework=self._framework,
             is_counted=loops_of(self._manager).script.is_running,
             has_loader=runtime.has_loader(),
-            has_planned_epochs=self._manager.settings.planned_epochs or self._manager.settings.planned_batch,
             has_planned_batch=self._manager.settings.planned_batch,
         )
         self._summary.own = {}  # Further optimizers may share this step.

@@ -223,7 +223,6 @@ class Update(msgspec.Struct, kw_only=True):
     """Whether the batches come from a DataLoader over a map-style dataset, whose seeds the check controls."""
     has_loader: bool = False
     """Whether ftkit assigns the batches."""
-    has_planned_epochs: bool = False
     has_planned_batch: bool = False
     epsilon: float = 0.0
     """The relative rounding error of the least precise weight."""

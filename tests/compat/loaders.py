@@ -135,10 +135,10 @@ def train(model, optimizer, rows):
     optimizer.step()
 
 
-def in_epochs(make_loader, path, resume):
+def in_epochs(make_loader, path, resume, **settings):
     net = Net()
     counts = {"steps": 0}
-    with ftkit.Manager(state={"counts": counts}) as manager:
+    with ftkit.Manager(state={"counts": counts}, **settings) as manager:
         adam = torch.optim.AdamW(net.parameters(), lr=0.05)
         model, optimizer, loader = ftkit.prepare(manager, net, adam, make_loader())
         for epoch in manager.epochs(EPOCHS):

@@ -72,7 +72,9 @@ def test_a_checkpoint_dir_resumes_as_in_the_release_that_wrote_it(
     """The run ends with a checkpoint of today's code in the same directory, which must be valid too."""
     enter_copy(stored, tmp_path, monkeypatch, etcd_url)
     caplog.set_level("INFO", "ftkit")
-    require_recorded_result(directories.run(stored.name), stored)
+    # With that setting, the one replica ran on into a further pass. It now ends with its data, as under DDP.
+    recorded = stored.with_name("prepared_sampler") if stored.name == "planned_epochs" else stored
+    require_recorded_result(directories.run(stored.name), recorded)
     assert "resumed at step" in caplog.text  # A planned batch would reach its weights from the start too.
     assert "yields other batches" not in caplog.text
     assert main(["checkpoint", "verify", "checkpoints"]) == 0
