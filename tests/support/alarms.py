@@ -21,12 +21,11 @@ ABOUT_FAULTS = re.compile(
             r"was never completed, so it is ignored",
             r"the snapshot of step \d+ is not used: ",
             r"nothing is left to do: the others have finished",
-            r"more steps than the planned \d+, because replicas are or were absent",
             r"hangs: no progress for|has resumed, and joins the job again|the stacks of rank \d+",
             r"has waited \d+ s for its peers to reach a round",
             r"could not create the process group for the next quorum .* (while connecting|disconnected)",
             r"has waited \d+ s to average gradients with the other ranks",  # One of them hangs.
-            r"the planned epochs have ended with (up to )?\d+ samples",
+            r"the job has ended with .* UNTRAINED, because replicas were absent",
         ]
     )
 )
