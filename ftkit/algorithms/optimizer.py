@@ -413,7 +413,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._updates.finish(self.optimizer, self._manager, error)
-        if not isinstance(error, Exception):
+        if isinstance(error, ConfigError) or not isinstance(error, Exception):
             raise error
         raise FtkitError(
             f"the optimizer's update failed halfway on this replica ({type(error).__name__}: {error}); at "

@@ -416,7 +416,8 @@ class Settings:
         environ = os.environ if environ is None else environ
         problems = [values.unknown(name, _BY_NAME) for name in explicit if name not in _BY_NAME]
         own = (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, DERIVED_NAME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG, FORCED)
-        problems += mistakes(environ, {field.variables[0]: field.secret for field in FIELDS}, own)
+        overridden = {field.variables[0] for field in FIELDS if explicit.get(field.name) is not None}
+        problems += mistakes(environ, {field.variables[0]: field.secret for field in FIELDS}, own, overridden)
         environ = cleaned(environ)
         found: dict[str, Any] = {}
         origin: dict[str, str] = {}

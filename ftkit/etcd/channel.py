@@ -208,6 +208,8 @@ class EtcdChannel:
         self._client: Any = None
         self._token = ""
         self._user = settings.user
+        self._has_logged_in = False
+        """Whether a login has succeeded. A job outlives an etcd that loses its users with its data."""
         self._password = settings.password
         self._embedded_token: str | None = None
         self._turn = 0
@@ -457,9 +459,16 @@ class EtcdChannel:
         except EtcdError as error:
             if "authentication is not enabled" not in str(error):
                 raise
+            if self.settings.user and not self._has_logged_in:
+                raise EtcdAuthError(
+                    f"etcd at {self.where} has no authentication, so it ignores the configured user name and "
+                    "password, and anyone can change the job. Run `etcdctl auth enable`, or unset "
+                    "FTKIT_ETCD_USER and ETCDCTL_USER"
+                ) from None
             if self.settings.user:  # Otherwise a killed launch has left its login behind.
                 logger.warning("%s; ftkit continues without the configured user name and password", error)
             token = _NO_AUTH
+        self._has_logged_in = True
         with self._lock:
             if self._client is client:
                 self._token = token

@@ -6,7 +6,7 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from ftkit.manager import Manager, share_in_setup
+from ftkit.manager import Manager, refusals_of, share_in_setup
 from ftkit.preparation.numbers import exchange
 from ftkit.preparation.prepared import place_of
 from ftkit.runtime.state.values import SETUP_BYTES, deserialize, serialize
@@ -14,23 +14,29 @@ from transport.errors import UnsupportedState
 
 logger = logging.getLogger(__name__)
 
+_CANNOT_SEND = (
+    "broadcast() cannot send this value, so each replica would keep its own. Send numbers, strings, tensors, "
+    f"lists and dicts, and at most {SETUP_BYTES >> 10} KiB before training, or compute it on each replica"
+)
 _NOT_RECEIVED = (
-    "broadcast() returns this replica's own value, because the writer's value needs pickle or more than "
-    f"{SETUP_BYTES >> 10} KiB, or no running replica has made this call. Compute the value on each replica"
+    "broadcast() returns this replica's own value, because no running replica has made this call. Compute "
+    "the value on each replica"
 )
 
 
 def broadcast(manager: Manager, value: Any, source: int) -> Any:
     """Return the value of the replica with rank `source`; all replicas must call this.
 
-    If the source replica has died, or its value cannot be serialized, each replica gets its own `value` back.
+    If the source replica has died, each replica gets its own `value` back.
+
+    A value that needs pickle stops the job.
     """
     data = b""
     if place_of(manager)[0] == source:
         try:
             data = serialize(value)
         except UnsupportedState as error:
-            logger.warning("broadcast() cannot send this value, so each replica keeps its own: %s", error)
+            refusals_of(manager).add(f"{_CANNOT_SEND} ({error})")
     received = [part for part in exchange(manager, data) if part]
     return deserialize(received[0]) if received and not data else value
 
@@ -45,6 +51,9 @@ def broadcast_in_setup(manager: Manager, value: Any, *, is_source: bool) -> Any:
     with suppress(UnsupportedState):
         data = whole if is_source and len(whole := serialize([value])) <= SETUP_BYTES else data
     received = share_in_setup(manager, data)
-    if not (found := received and deserialize(received)):
+    found = received and deserialize(received)
+    if not received:
         logger.warning(_NOT_RECEIVED)
+    elif not found:
+        refusals_of(manager).add(_CANNOT_SEND)
     return found[0] if found and received != data else value

@@ -32,7 +32,7 @@ from ftkit.data.sources.sharding import unsharded
 from ftkit.data.stateful import redirect_state
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.loop.iterations import part_of
-from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refusals_of, state_of
 from ftkit.preparation.attributes import ModelAttributes
 from ftkit.preparation.parts.running import Parts
 from ftkit.preparation.parts.traces import Traces
@@ -179,7 +179,7 @@ class Prepared:
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.read_ahead = ReadAhead(passes_of(self.manager))
         runtime.add_feature(self.read_ahead)
-        self.unread = UnreadLoaders()
+        self.unread = UnreadLoaders(passes_of(self.manager), refusals_of(self.manager).add)
         runtime.add_feature(self.unread)
 
     def _save_epoch(self) -> dict[str, Any]:
@@ -411,7 +411,8 @@ class PreparedLoader(LoaderProxy):
         if not self._is_of_epoch:
             loops.on_epoch.append(self._end_epoch)
             runtime.declare_position(name)
-            prepared.unread.add(name, self._is_used, is_for_training=self._is_plain)
+            dataset = getattr(self._loader, "dataset", None)
+            prepared.unread.add(name, self._is_used, dataset, is_for_training=self._is_plain)
 
     def move_parts_with(self, move: Callable[..., Any]) -> None:
         """Name the framework's function that moves a batch to a device, for the items of `planned_batch`."""

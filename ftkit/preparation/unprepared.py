@@ -1,4 +1,4 @@
-"""Name an optimizer that updates prepared parameters without waiting for the replicas' vote."""
+"""Refuse an optimizer that updates prepared parameters without waiting for the replicas' vote."""
 
 from __future__ import annotations
 
@@ -8,20 +8,21 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, adapter_interface, state_of, undo_at_shutdown
+from ftkit.manager import Manager, adapter_interface, refusals_of, state_of, undo_at_shutdown
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
 
-_UNPREPARED = AboutResult(
+_UNPREPARED = (
     "the optimizer %s updates a prepared model, but is not prepared itself, so its updates are not protected "
     "against faults and count as no step. Pass every optimizer to ftkit.prepare (or to the framework) before "
     "the first step, and use the returned object. To train further layers later, call add_param_group"
 )
-_APART = AboutResult(
-    "the optimizer %s and its model are in `state` but not prepared, so each rank trains its own copy. If "
-    "the ranks should average its gradients, pass both to ftkit.prepare"
+_APART = (
+    "the optimizer %s and its model are in `state` but not prepared, so each rank trains its own copy, "
+    "which a join replaces with a peer's. If the ranks should average its gradients, pass both to "
+    "ftkit.prepare. Otherwise remove them from `state`"
 )
 
 
@@ -50,9 +51,13 @@ class OptimizerCheck:
             is_protected = any(optimizer in nested_optimizers(one).values() for one in declared)
         is_ours = not set(parameters_of(optimizer)).isdisjoint(state_of(manager).declared_parameters())
         if optimizer in declared and state_of(manager).unshared_parameters() >= {*parameters_of(optimizer)}:
-            logger.warning(_APART, type(optimizer).__name__)
+            refusals_of(manager).add(_APART % type(optimizer).__name__)
         elif is_ours and not (is_protected or runtime.is_committing):
-            logger.warning(_UNPREPARED, type(optimizer).__name__)
+            # The inner loop of meta-learning updates parameters that a prepared optimizer has too.
+            if set(parameters_of(optimizer)).isdisjoint(state_of(manager).optimized()):
+                refusals_of(manager).add(_UNPREPARED % type(optimizer).__name__)
+            else:
+                logger.warning(AboutResult(_UNPREPARED), type(optimizer).__name__)
             self._named[runtime.current_step()] = type(optimizer).__name__
 
     def end_epoch(self) -> None:

@@ -314,7 +314,7 @@ class Engine:
             GradientCheck(step, self.meter),
             self.meter,
             self._compilations,
-            UnusedGradients(step.passes),
+            UnusedGradients(step.passes, step.refusals, num_ranks),
         )
         if self.checkpoints is not None or not self.settings.alone:
             features.add(Retuning(self.state.tuning), RestoreCheck(self.state, step.rank))
@@ -323,7 +323,7 @@ class Engine:
             features.add(
                 HyperparameterCheck(self.state, step.num_replicas),
                 FrozenSums(self.state, step),
-                FinalCheck(step.quorums, self.state, self._weights),
+                FinalCheck(step.quorums, self.state, self._weights, step.refusals.add),
             )
         features.add(self.random_streams, UpdateDraws(self.state, step))
         if self.checkpoints is not None or (self.settings.digest_every and not self.settings.alone):

@@ -36,12 +36,10 @@ def test_metrics_are_averaged_at_any_time(replicas: Replicas) -> None:
     assert first[2] == {f"m{k}": k / 2 for k in range(100)}
 
 
-def test_replicas_that_average_different_metrics_are_warned(
-    replicas: Replicas, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_replicas_that_average_different_metrics_are_refused(replicas: Replicas) -> None:
     """Otherwise a loss could be averaged with an accuracy."""
-    assert replicas(2, lambda manager, i: manager.average_metrics({f"m{i}": i})) == [{"m0": 0.0}, {"m1": 1.0}]
-    assert "different metrics; this replica has m1" in caplog.text
+    with pytest.raises(ftkit.errors.ConfigError, match="different metrics; this replica has m"):
+        replicas(2, lambda manager, i: manager.average_metrics({f"m{i}": i}))
 
 
 @pytest.mark.parametrize("first_asks", [True, False])

@@ -166,8 +166,8 @@ def test_averaging_a_loss_does_not_count_as_averaging_the_gradients(replicas: Re
 
 
 @pytest.mark.parametrize("way", ["wrapped", "unwrapped", "different"])
-def test_a_parameter_that_no_replica_uses_does_not_decay(replicas: Replicas, caplog, way: str) -> None:
-    """One process leaves it alone. If the replicas leave out different ones, a warning names the option."""
+def test_a_parameter_that_no_replica_uses_does_not_decay(replicas: Replicas, way: str) -> None:
+    """One process leaves it alone. If the replicas leave out different ones, an error names the option."""
 
     class Heads(nn.ModuleList):
         def forward(self, x: torch.Tensor, head: int) -> torch.Tensor:
@@ -185,5 +185,8 @@ def test_a_parameter_that_no_replica_uses_does_not_decay(replicas: Replicas, cap
             optimizer.step()
         return heads[2].weight.item() == 1
 
-    assert replicas(2, train) == [way != "different"] * 2
-    assert ("find_unused_parameters=True" in caplog.text) == (way == "different")
+    if way == "different":
+        with pytest.raises(ftkit.errors.ConfigError, match="find_unused_parameters=True"):
+            replicas(2, train)
+    else:
+        assert replicas(2, train) == [True, True]

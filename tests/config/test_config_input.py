@@ -88,6 +88,9 @@ def test_a_switch_may_be_a_word(text, meant, monkeypatch):
         ("FTKIT_JOB_NAME", "did you mean FTKIT_JOB?"),
         ("FTKIT_AUTH_TOKEN", "did you mean FTKIT_TOKEN?"),
         ("FTKIT_COLOUR", "the variable is ignored"),
+        ("FTKIT_CHECKPOINT_ROOT", "the variable is ignored"),
+        ("FTKIT_REPLICAS", "the variable is ignored"),
+        ("FTKIT_CHECKPOINT_DIR2", "the variable is ignored"),
     ],
 )
 def test_every_unknown_variable_gets_a_warning_without_its_value(name, advice, caplog):
@@ -136,6 +139,9 @@ def test_the_compose_file_passes_on_every_setting():
     [
         ("ftkit_timeout=hunter2", "did you mean FTKIT_TIMEOUT"),
         ("FTKIT_CHECKPOINTS_DIR=hunter2", "did you mean FTKIT_CHECKPOINT_DIR"),
+        ("FTKIT_CHECKPIONT_DIR=hunter2", "did you mean FTKIT_CHECKPOINT_DIR"),
+        ("FTKIT_CHECKPOINTDIR=hunter2", "did you mean FTKIT_CHECKPOINT_DIR"),
+        ("FTKIT_TOKN=hunter2", "did you mean FTKIT_TOKEN"),
         ("FTKIT_TOKEN hunter2=", "there is no setting FTKIT_TOKEN"),
         ("export FTKIT_TOKEN=hunter2", "`export` is a part of the name of FTKIT_TOKEN"),
         ("FTKIT_CHECKPOINT_DIR=/mnt/hunter2 # shared", "FTKIT_CHECKPOINT_DIR seems to end in a comment"),
@@ -147,6 +153,11 @@ def test_a_line_that_would_be_ignored_or_misread_is_refused(line, words):
     with pytest.raises(ConfigError, match=words) as refusal:
         Settings.resolve(dict([line.split("=", 1)]))
     assert "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("environ", [{"FTKIT_JOB": "old # unused"}, {"FTKIT_JOBS": "4"}])
+def test_a_variable_does_no_harm_if_an_argument_gives_its_setting(environ):
+    assert Settings.resolve(environ, job="new").job == "new"
 
 
 @pytest.mark.parametrize("folder", ["/mnt/run #3", '/mnt/"run" #3', "/mnt/run#3"])

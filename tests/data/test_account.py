@@ -37,10 +37,17 @@ def test_the_launcher_prints_that_line_once_for_all_groups():
 
 
 @pytest.mark.parametrize("before", [len, lambda loader: next(iter(loader))], ids=["length", "look"])
-@pytest.mark.parametrize(("epochs", "steps"), [(1, 5), (3, 8)])
-def test_a_loop_over_the_original_loader_gets_one_warning(before, epochs, steps, caplog):
+@pytest.mark.parametrize("epochs", [1, 3])
+def test_a_loop_over_the_original_loader_gets_one_warning(before, epochs, caplog):
     original = DataLoader(DATA, 4)
     Script(original).run(epochs, before=before, wrap=lambda _: original)
+    assert caplog.text.count("without reading") == 1
+    assert ("trains on the dataset of the loader 'data0'" in caplog.text) == (before is len)
+
+
+@pytest.mark.parametrize(("epochs", "steps"), [(1, 5), (3, 8)])
+def test_a_loop_over_other_data_gets_one_warning(epochs, steps, caplog):
+    Script(DataLoader(DATA, 4)).run(epochs, wrap=lambda _: DATA.split(4))
     assert caplog.text.count("without reading") == 1
     assert f"made {steps} steps without reading the prepared loader 'data0'" in caplog.text
 

@@ -1,4 +1,4 @@
-"""Replicas with their own parts of the data stop before they train, and those with random data do not."""
+"""Replicas with their own parts of the data stop before they train, and random data must be declared."""
 
 import random
 import threading
@@ -79,11 +79,52 @@ def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(repli
     assert replicas(2, run) == [[], []]
 
 
+@pytest.mark.parametrize("name", OPEN)
+def test_data_that_may_differ_by_chance_must_be_declared(replicas, name):
+    def run(manager, rank):
+        script = Script(OPEN[name](rank), manager=manager)
+        with pytest.raises(ConfigError, match=r"DIVIDED TWICE.* pass divided=False"):
+            script.run()
+        return script.seen
+
+    assert replicas(2, run) == [[], []]
+
+
 @pytest.mark.parametrize("name", OPEN | RIGHT)
-def test_data_that_may_differ_by_chance_trains_on_with_a_warning(replicas, caplog, name):
-    seen = replicas(2, lambda manager, rank: Script((OPEN | RIGHT)[name](rank), manager=manager).run(1))
-    assert [*map(len, seen)] == [12, 12]
-    assert ("DIVIDED TWICE" in caplog.text) == (name in OPEN)
+def test_data_that_is_equal_or_declared_trains_without_a_warning(replicas, caplog, name):
+    def run(manager, rank):
+        loader = (
+            RIGHT[name](rank) if name in RIGHT else ftkit.prepare(manager, OPEN[name](rank), divided=False)
+        )
+        return Script(loader, manager=manager).run(1)
+
+    assert [*map(len, replicas(2, run))] == [12, 12]
+    assert "DIVIDED TWICE" not in caplog.text
+
+
+def test_a_loop_over_the_original_loader_is_refused_before_the_first_commit(replicas):
+    def run(manager, _):
+        original = DataLoader(DATA, 4, shuffle=True)
+        script = Script(original, manager=manager)
+        with pytest.raises(ConfigError, match="Use the loader that prepare"):
+            script.run(wrap=lambda _: original)
+        return script.seen
+
+    assert replicas(2, run) == [[], []]
+
+
+def test_a_second_optimizer_that_is_not_prepared_is_refused_before_the_first_commit(replicas):
+    def run(manager, _):
+        net = torch.nn.Linear(1, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD([net.weight], 0.1))
+        for _ in manager.steps(1):
+            model(torch.ones(1)).backward()
+            torch.optim.SGD([net.bias], 0.1).step()
+            optimizer.step()
+            pytest.fail("the step was committed")
+
+    with pytest.raises(ConfigError, match="is not prepared itself"):
+        replicas(2, run)
 
 
 @pytest.mark.parametrize("stride", [0, 24])

@@ -220,9 +220,10 @@ class TestCredentials:
         with Etcd(self.settings(auth_server)) as etcd, pytest.raises(EtcdAuthError, match="grant"):
             etcd.put("/other", b"")
 
-    def test_credentials_are_ignored_if_authentication_is_disabled(self, etcd_url: str):
-        with Etcd(EtcdSettings(endpoints=(etcd_url,), user="u", password="p")) as etcd:
-            assert etcd.get("/x") is None
+    def test_credentials_that_etcd_would_ignore_are_refused(self, etcd_url: str):
+        settings = EtcdSettings(endpoints=(etcd_url,), user="u", password="p")
+        with Etcd(settings) as etcd, pytest.raises(EtcdAuthError, match="etcdctl auth enable"):
+            etcd.get("/x")
 
 
 def _works(etcd: Etcd) -> bool:

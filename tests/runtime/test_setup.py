@@ -150,26 +150,30 @@ def test_fabric_broadcasts_before_the_loop_also_to_a_replica_that_starts_after_t
         own.launch()
         if own.is_global_zero:
             time.sleep(0.3)  # The other replica asks first.
-        values = (
-            Path(f"run of {name}"),
-            {"split": [name]} if own.is_global_zero else None,
-            Namespace(by=name),
-        )
+        values = Path(f"run of {name}"), {"split": [name]} if own.is_global_zero else None
         return [own.broadcast(value) for value in values]
 
-    def expected(name):
-        return [Path("run of node-0"), {"split": ["node-0"]}, Namespace(by=name)]
-
+    expected = [Path("run of node-0"), {"split": ["node-0"]}]
     strategies = {}
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         stack.callback(place.tell_rank, 0)
-        assert [*pool.map(script, ("node-0", "node-1"))] == [expected("node-0"), expected("node-1")]
-        assert caplog.text.count("returns this replica's own value") == 2, "a Namespace needs pickle"
+        assert [*pool.map(script, ("node-0", "node-1"))] == [expected, expected]
         [*pool.map(lambda strategy: strategy.manager.join(), strategies.values())]
         strategies.pop("node-0").teardown()
-        assert script("later-0") == expected("later-0")
+        assert script("later-0") == expected
         assert strategies["later-0"].broadcast("an extra call") == "an extra call"
-        assert caplog.text.count("returns this replica's own value") == 4
+        assert caplog.text.count("returns this replica's own value") == 1
+
+
+def test_a_value_that_fabric_cannot_broadcast_stops_the_job(start):
+    objects = pytest.importorskip("ftkit.lightning.objects")
+    manager = start("a", join_timeout=0.2)
+    objects.broadcast_in_setup(manager, Namespace(), is_source=True)
+    manager.start_step()
+    with pytest.raises(ftkit.errors.ConfigError, match="cannot send this value"):
+        manager.should_commit()
+    with pytest.raises(ftkit.errors.ConfigError):
+        manager.shutdown()
 
 
 def test_a_replica_that_never_starts_delays_the_setup_only_by_join_timeout(start):

@@ -20,7 +20,7 @@ from ftkit.data.proxy import length_of
 from ftkit.data.sources import sharding
 from ftkit.data.sources.indexed import batch_size_of, has_order
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, loader_interface, refusals_of
+from ftkit.manager import Manager, loader_interface, passes_of, refusals_of
 from ftkit.runtime.reporting import remark
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -62,6 +62,7 @@ _TWICE = (
     "%s seems to be divided twice, because %s. Each rank trains only on a part of its own batches. Give each "
     f"rank all data, or prepare the loader with divided=True in a plain script ({_PAGE})"
 )
+_IF_RANDOM = ". If the batches are drawn at random, pass divided=False"
 _SHORT = (
     "a whole pass over %s has covered %d %s, but the script's own %d loaders would yield %d, which may be "
     f"other samples, because %s. In a plain script, pass divided=True or False to ftkit.prepare ({_PAGE})"
@@ -174,7 +175,11 @@ class DivisionPolicy:
     def _suspect(self, evidence: str) -> None:
         self._doubt = evidence
         self._is_suspect = True
-        self._warn(_TWICE % (self._label, evidence))
+        may_be_random = self._division.verdict is None or self._division.verdict.may_differ
+        if may_be_random or passes_of(self._manager).has_framework:
+            self._warn(_TWICE % (self._label, evidence))
+        else:
+            refusals_of(self._manager).add(_TWICE % (self._label, evidence) + _IF_RANDOM)
 
     def _warn(self, text: str) -> None:
         if not self._manager.settings.group_rank:

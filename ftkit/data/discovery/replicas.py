@@ -3,8 +3,9 @@
 Replicas may differ by design, as with data that they draw at random. They therefore read their loaders for a
 trial only if something suggests a difference, and a verdict of shares needs more evidence than in a group.
 
-A difference gets only a warning if chance could explain it. That is always so for a Python generator. If the
-replicas have different seeds, it is also so for tensors, arrays and subsets, even sliced ones.
+If chance could explain a difference, the script must declare what it means. That is always so for a Python
+generator. If the replicas have different seeds, it is also so for tensors, arrays and subsets, even sliced
+ones. A framework has no such declaration, so its script gets a warning.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ftkit.data.discovery.verdict import DataKind, Reading, judge_replicas
 from ftkit.data.proxy import length_of
 from ftkit.data.sources import sharding
 from ftkit.data.walk import walk
-from ftkit.manager import Manager, loader_interface
+from ftkit.manager import Manager, loader_interface, passes_of, refusals_of
 from ftkit.runtime.state.hidden import attributes_of
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -33,10 +34,11 @@ logger = ResultLogger(__name__)
 T = TypeVar("T")
 
 EVIDENCE = "the replicas read different samples"
-_MAY_BE_DIVIDED = AboutResult(
+_MAY_BE_DIVIDED = (
     "the replicas may have different samples in %s. If the script chooses them by replica, they are DIVIDED "
     "TWICE, and each replica trains on 1/%d of its own, so give each replica all data. If they are drawn at "
-    "random, that is harmless, and divided=False in ftkit.prepare says so (docs/data.md#who-divides-the-data)"
+    "random, pass divided=False to ftkit.prepare, or group_rank and group_world_size to ftkit.DataLoader "
+    "(docs/data.md#who-divides-the-data)"
 )
 
 
@@ -47,7 +49,7 @@ def gather(exchange: Callable[[bytes], list[bytes] | None], own: T, kind: type[T
 
 
 def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: bool = False) -> bool:
-    """Return whether the replicas have their own shares, or warn if that is open. All must call this."""
+    """Return whether the replicas have their own shares. All must call this. An open answer is refused."""
 
     def of_all(own: T, kind: type[T]) -> list[T]:
         with loader_interface(manager).channel() as channel:
@@ -65,7 +67,10 @@ def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: boo
     if len({*of_all(torch.initial_seed(), int)}) > 1 and all(of_all(_may_be_drawn(loader), bool)):
         kind = DataKind.UNKNOWN if kind is DataKind.SHARES else kind
     if kind is DataKind.UNKNOWN and not manager.settings.group_rank:
-        logger.warning(_MAY_BE_DIVIDED, label, number)
+        if passes_of(manager).has_framework:
+            logger.warning(AboutResult(_MAY_BE_DIVIDED), label, number)
+        else:
+            refusals_of(manager).add(_MAY_BE_DIVIDED % (label, number))
     return kind is DataKind.SHARES
 
 

@@ -19,17 +19,22 @@ from ftkit.data.samples.left_out import LeftOutWatch
 from ftkit.data.samples.stream import Stream
 from ftkit.data.samples.taken import Taken, check_group_rank, least_of
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, state_of
+from ftkit.manager import Manager, refusals_of, state_of
 from ftkit.migrations import SAMPLES
 from ftkit.runtime.feature import Poll
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 logger = ResultLogger(__name__)
 
-_SAME_SAMPLES = AboutResult(
+_SAME_SAMPLES = (
     "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
-    "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False to turn this "
-    "warning off (docs/sharding.md#several-ranks-and-an-unsharded-model)"
+    "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False if that is "
+    "meant (docs/sharding.md#several-ranks-and-an-unsharded-model)"
+)
+_SAME_FOR_SHARDS = (
+    "the %d ranks over which FSDP shards the model all train on the same samples of %r. To give each rank "
+    "its own samples, pass their mesh to the loader (`mesh=`). If they are meant to share a batch, pass "
+    "replicated_ranks=False to the Manager"
 )
 
 
@@ -275,24 +280,20 @@ class Cursor(Feed):
         """Agree on the number of samples per step, if the groups may have different numbers of ranks."""
         takes, least, *rest = reduced
         if not self.watch.has_seen_step:
-            self._warn_of_equal_samples()
+            self._refuse_equal_samples()
         self.takes = takes if takes and self.has_unequal_groups else self._own
         self._least = least if least and self.has_unequal_groups else None
         super()._read_opening(rest)
 
-    def _warn_of_equal_samples(self) -> None:
+    def _refuse_equal_samples(self) -> None:
         shards = max((replica.num_shards for replica in self._passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
-            logger.warning(
-                AboutResult(
-                    "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
-                    "give each rank its own samples, pass their mesh to the loader (`mesh=`)"
-                ),
-                shards,
-                self.name,
-            )
+            if self._manager.settings.replicated_ranks is False:
+                logger.warning(AboutResult(_SAME_FOR_SHARDS), shards, self.name)
+            else:
+                refusals_of(self._manager).add(_SAME_FOR_SHARDS % (shards, self.name))
         elif self._ranks == 1 and self._runtime.ranks_look_alike:
-            logger.warning(_SAME_SAMPLES, self.name)
+            refusals_of(self._manager).add(_SAME_SAMPLES % self.name)
 
     # -- the replicated state --------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 A loop may fetch its batch at any point of a step, and torch has no hook for that. This module therefore wraps
 one undocumented method of torch (invariant H7). ftkit's own loaders and those of the frameworks call that
-method too. The wrapper also notes the source of the latest training batch, for `LibraryCheck`.
+method too. The wrapper also notes the source of the latest training batch, for the checks of loaders.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
 
 
 def latest_source() -> tuple[object, Any]:
-    """Return the dataset and the sampler or batch sampler of this thread's last batch, and forget them."""
-    return _sources.pop(threading.get_ident(), (None, None))
+    """Return the dataset and the sampler or batch sampler of this thread's last batch."""
+    return _sources.get(threading.get_ident(), (None, None))
 
 
 def _timed(fetch: Callable[[Any], object]) -> Callable[[Any], object]:

@@ -2,12 +2,14 @@
 
 The check repairs nothing. The script may have changed the model on purpose after its last step, for example
 by loading the best weights on one replica. Such a replica is not compared, and writes no final checkpoint.
+A replica that differs although its script has changed nothing ends with an error.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 
 import msgspec
@@ -36,10 +38,13 @@ class FinalCheck(Feature):
 
     in_local_training = False  # It has a comparison of its own.
 
-    def __init__(self, quorums: Quorums, state: StateRegistry, weights: TrainedWeights) -> None:
+    def __init__(
+        self, quorums: Quorums, state: StateRegistry, weights: TrainedWeights, refuse: Callable[[str], None]
+    ) -> None:
         self._quorums = quorums
         self._state = state
         self._weights = weights
+        self._refuse = refuse
 
     def before_exit(self, *, ended: bool) -> None:
         """Compare the states if training is complete."""
@@ -73,7 +78,10 @@ class FinalCheck(Feature):
         if drifted := [member for member in others if member not in editors]:
             tensors = self._state.divergence.report() or "unknown"
             version = quorums.rank.version
-            logger.error(_DIVERGED, ", ".join(drifted), ", ".join(kept), version, tensors, kept[0])
+            text = _DIVERGED % (", ".join(drifted), ", ".join(kept), version, tensors, kept[0])
+            logger.error("%s", text)
+            if quorums.settings.replica_id in drifted and not self._weights.num_changed():
+                self._refuse(f"{text}. If the replicas are meant to differ, set digest_every=0")
             quorums.record("drifted", members=drifted, kept=kept)
 
     def _editors(self) -> set[str]:

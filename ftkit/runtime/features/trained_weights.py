@@ -17,7 +17,7 @@ from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.torch_inside import norms
 
 _SAMPLE = 8
-"""How many parameters are watched in a job without checkpoints, where only a message depends on them."""
+"""How many parameters are watched in a job without checkpoints, where only the final check reads them."""
 
 
 class WeightChanges(enum.Enum):

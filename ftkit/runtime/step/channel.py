@@ -159,10 +159,9 @@ class Channel:
                 )
             return dict(metrics)
         if totals[1] != tag * totals[0]:
-            logger.warning(
-                "the metrics were not averaged, because the replicas passed different metrics; this "
-                "replica has %s. Pass the same metric names on all replicas",
-                ", ".join(names),
+            self._step.refusals.add(
+                "the metrics were not averaged, because the replicas passed different metrics; this replica "
+                f"has {', '.join(names)}. Pass the same metric names on all replicas"
             )
             return dict(metrics)
         sums = dict(zip(names, totals[3:], strict=True))

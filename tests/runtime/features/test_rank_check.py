@@ -72,7 +72,7 @@ def test_ranks_that_stay_equal_or_hold_different_parts_get_no_warning(train, fla
 
 
 NESTED = """
-import os
+import sys
 import torch, torch.distributed as dist
 import ftkit
 
@@ -81,7 +81,8 @@ torch.manual_seed(0)
 model, rows = torch.nn.Linear(4, 2), torch.randn(4, 4)
 expected = torch.autograd.grad(model(rows).square().mean(), model.weight)[0]
 inner = torch.optim.SGD(model.parameters(), lr=0.0)
-with ftkit.Manager(state={"model": model, "optimizer": inner}) as manager:
+declared = {"replicated_ranks": False} if "declared" in sys.argv else {}
+with ftkit.Manager(state={"model": model, "optimizer": inner}, **declared) as manager:
     net = ftkit.DistributedDataParallel(manager, torch.nn.parallel.DistributedDataParallel(model))
     optimizer = ftkit.Optimizer(manager, inner)
     for _ in ftkit.DataLoader(manager, range(6), 1, epochs=1):
@@ -92,12 +93,15 @@ with ftkit.Manager(state={"model": model, "optimizer": inner}) as manager:
 """
 
 
-def test_torchs_ddp_inside_the_wrapper_averages_first_and_equal_samples_are_named(cluster, etcd_url):
+@pytest.mark.parametrize(("flag", "code"), [("declared", 0), ("undeclared", 2)])
+def test_torchs_ddp_inside_the_wrapper_averages_first_and_equal_samples_must_be_declared(
+    cluster, etcd_url, flag, code
+):
     c = cluster(etcd_url, min_replicas=2)
     c.train_with(NESTED)
-    ranks = [rank for name in ("trainer-0", "trainer-1") for rank in c.start_ranks(name)]
-    assert [rank.process.wait(90) for rank in ranks] == [0] * 4, ranks[0].stderr()
-    assert ranks[0].stderr().count("ALL TRAIN ON THE SAME SAMPLES") == 1
+    ranks = [rank for name in ("trainer-0", "trainer-1") for rank in c.start_ranks(name, flag)]
+    assert [rank.process.wait(90) for rank in ranks] == [code] * 4, ranks[0].stderr()
+    assert ("ALL TRAIN ON THE SAME SAMPLES" in ranks[0].stderr()) == bool(code)
 
 
 def test_ranks_that_train_apart_stop_a_job_of_several_replicas(cluster, etcd_url):
