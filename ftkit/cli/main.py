@@ -20,6 +20,7 @@ from ftkit.cli.short_help import add_help
 from ftkit.config import debugging
 from ftkit.config.secrecy import without_secrets
 from ftkit.config.settings import given
+from ftkit.config.values import removed
 from ftkit.errors import ConfigError, EtcdError, FtkitError
 from ftkit.telemetry.logs import Origin, json_origin, plain, use_json
 
@@ -117,6 +118,9 @@ def _command_list() -> str:
 
 def _refuse(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> None:
     """Exit with a message that lists the unknown arguments and suggests the closest flag."""
+    for word in unknown:
+        if word.startswith("--") and (message := removed(word.partition("=")[0])):
+            parser.error(message)
     flags = [flag for action in parser._actions for flag in action.option_strings]
     close = difflib.get_close_matches(unknown[0].partition("=")[0], flags, n=1)
     meant = f"did you mean {close[0]}?" if close else f"see {parser.prog} --help"

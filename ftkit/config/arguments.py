@@ -56,7 +56,6 @@ class SettingArguments(TypedDict, total=False):
     copy_ahead: bool | None
     rehearse: bool | None
     stream_moments: bool | None
-    planned_epochs: bool | None
     planned_batch: bool | None
     planned_world_size: int | None
     replicated_ranks: bool | None

@@ -10,7 +10,7 @@ import logging
 import re
 from collections.abc import Collection, Mapping
 
-from ftkit.config.values import trim, unquote
+from ftkit.config.values import removed, trim, unquote
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +52,8 @@ def mistakes(
                     f"{name} seems to end in a comment, which an env file leaves in the value; move the "
                     "comment to a line of its own, or enclose a value with ' #' in quotes"
                 )
+        elif name.startswith(PREFIX) and (message := removed(name)):
+            found += [message] if unquote(text) else []  # Compose passes an unset variable as an empty one.
         elif exported := re.match(rf"export\s+({PREFIX}\w+)", name):
             found.append(f"`export` is a part of the name of {exported[1]}; remove it from the env file")
         elif name.upper().startswith(PREFIX) and name not in own and not _OF_KUBERNETES.search(name):

@@ -300,12 +300,6 @@ class Settings:
         values.read_bool,
         True,
     )
-    planned_epochs: bool = _setting(
-        "without a planned batch, give each epoch exactly len(loader) steps, and leave the samples of an "
-        "absent replica for the next epoch",
-        values.read_bool,
-        False,
-    )
     planned_batch: bool = _setting(
         "turn on the planned batch without giving `planned_world_size`: each step trains on the batches of "
         "all ranks that the job first started with, even while some are absent",

@@ -269,8 +269,23 @@ def write(value: object) -> str:
     return ",".join(value) if isinstance(value, (list, tuple)) else str(value)
 
 
+REMOVED = {
+    "planned_epochs": "an epoch with a shrinking batch now always ends after len(loader) steps. Remove it, "
+    "and set planned_batch=False if the batch is to shrink while a replica is absent",
+}
+"""For each setting of the last release that is gone, the reason and the upgrade step."""
+
+
+def removed(spelling: str) -> str:
+    """Return the message for the argument, flag or variable of a removed setting, or "" for other names."""
+    name = re.sub("^(FTKIT_|--(no[-_])?)", "", spelling).lower().replace("-", "_")
+    return f"{spelling} was removed in ftkit 0.10, because {REMOVED[name]}" if name in REMOVED else ""
+
+
 def unknown(name: str, known: Iterable[str]) -> str:
     """Return the message for an unknown setting, with the closest known name as a suggestion."""
+    if message := removed(name):
+        return message
     close = difflib.get_close_matches(name, list(known), n=1)
     return f"{name}: there is no such setting" + (f"; did you mean {close[0]}?" if close else "")
 
