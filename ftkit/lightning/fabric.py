@@ -41,7 +41,7 @@ from ftkit.lightning.ranks import (
     whole_model,
     whole_optimizer,
 )
-from ftkit.manager import Manager, adapter_interface, is_main_process
+from ftkit.manager import Manager, adapter_interface, is_main_process, refusals_of
 from ftkit.preparation.numbers import gather, reduce
 from ftkit.preparation.prepared import Prepared, PreparedLoader, is_sharded, place_to_save
 from ftkit.process.exit_code import install_exit_code
@@ -341,10 +341,12 @@ class _ReplicaStrategy(CommonStrategy):
 
         Before the loop, a replica that starts into a running job gets the value from that job's start.
         """
-        if adapter_interface(self.manager).closed or (src and not self.manager.quorum_id):
-            logger.warning(
-                "fabric.broadcast() sends nothing and returns its argument, because this replica has left "
-                "the job, or because only rank 0 is known before the training loop"
+        if adapter_interface(self.manager).closed:
+            logger.warning("fabric.broadcast() returns its argument, because this replica has left the job")
+            return obj
+        if src and not self.manager.quorum_id:
+            refusals_of(self.manager).add(
+                "fabric.broadcast() knows only rank 0 before the training loop. Pass src=0"
             )
             return obj
         if not self.manager.quorum_id:

@@ -1,4 +1,4 @@
-"""Replicas with their own parts of the data stop before they train, and random data must be declared."""
+"""Replicas with their own parts of the data stop before they train, and those with random data do not."""
 
 import random
 import threading
@@ -45,15 +45,14 @@ SLICES = {
     "with a sampler": lambda rank: DataLoader(DATA[rank::2], 4, sampler=DistributedSampler(range(24), 1, 0)),
     "ftkit's loader": lambda rank: lambda manager: ftkit.DataLoader(manager, DATA[rank::2], 4),
 }
-"""Under different seeds, these look like the result of `randn` or `random_split`."""
+"""Under different seeds, only their places tell these from the result of `randn` or `random_split`."""
 PARTS = SLICES | {
     "uneven list": lambda rank: DataLoader([*range(rank, 49, 2)], 4),
     "computed": lambda rank: DataLoader(Computed(rank, 24), 4),
     "stream": lambda rank: DataLoader(Numbers(range(rank, 48, 2)), 4),
 }
 OPEN = {
-    "view": SLICES["view"],
-    "subset": SLICES["subset"],
+    "random subset": lambda rank: DataLoader(Subset(DATA, random.Random(rank).sample(range(48), 24)), 4),
     "random tensor": lambda _: DataLoader(torch.tensor([random.Random().random() for _ in range(24)]), 4),
     "random stream": lambda _: DataLoader(Numbers(range(24), noise=0.5), 4),
     "generator": lambda rank: iter(DATA[rank::2].split(4)),
@@ -66,10 +65,7 @@ RIGHT = {
 
 
 @pytest.mark.parametrize("name", PARTS)
-def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(replicas, monkeypatch, name):
-    if name in SLICES:
-        monkeypatch.setattr(torch, "initial_seed", int)
-
+def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(replicas, name):
     def run(manager, rank):
         script = Script(PARTS[name](rank), manager=manager)
         with pytest.raises(ConfigError, match=r"already divided .*the replicas read different samples"):
@@ -79,27 +75,11 @@ def test_data_that_is_sliced_by_replica_is_refused_before_the_first_commit(repli
     assert replicas(2, run) == [[], []]
 
 
-@pytest.mark.parametrize("name", OPEN)
-def test_data_that_may_differ_by_chance_must_be_declared(replicas, name):
-    def run(manager, rank):
-        script = Script(OPEN[name](rank), manager=manager)
-        with pytest.raises(ConfigError, match=r"DIVIDED TWICE.* pass divided=False"):
-            script.run()
-        return script.seen
-
-    assert replicas(2, run) == [[], []]
-
-
 @pytest.mark.parametrize("name", OPEN | RIGHT)
-def test_data_that_is_equal_or_declared_trains_without_a_warning(replicas, caplog, name):
-    def run(manager, rank):
-        loader = (
-            RIGHT[name](rank) if name in RIGHT else ftkit.prepare(manager, OPEN[name](rank), divided=False)
-        )
-        return Script(loader, manager=manager).run(1)
-
-    assert [*map(len, replicas(2, run))] == [12, 12]
-    assert "DIVIDED TWICE" not in caplog.text
+def test_data_that_may_differ_by_chance_trains_on_with_a_warning(replicas, caplog, name):
+    seen = replicas(2, lambda manager, rank: Script((OPEN | RIGHT)[name](rank), manager=manager).run(1))
+    assert [*map(len, seen)] == [12, 12]
+    assert ("DIVIDED TWICE" in caplog.text) == (name in OPEN)
 
 
 def test_a_loop_over_the_original_loader_is_refused_before_the_first_commit(replicas):

@@ -28,7 +28,11 @@ FORWARDERS = ("warn", "_warn", "warn_once", "_warn_once")
 
 def warnings_in(node: ast.AST, function: str = "<module>") -> Iterator[str]:
     """Yield the name of the enclosing function for each place that may log a warning or an error."""
-    if isinstance(node, ast.Attribute) and node.attr in LEVELS and "logger" in ast.unparse(node.value).lower():
+    if (
+        isinstance(node, ast.Attribute)
+        and node.attr in LEVELS
+        and "logger" in ast.unparse(node.value).lower()
+    ):
         yield function
     if isinstance(node, ast.Call) and ast.unparse(node.func).rpartition(".")[2] in FORWARDERS:
         yield function

@@ -3,14 +3,15 @@
 Replicas may differ by design, as with data that they draw at random. They therefore read their loaders for a
 trial only if something suggests a difference, and a verdict of shares needs more evidence than in a group.
 
-If chance could explain a difference, the script must declare what it means. That is always so for a Python
-generator. If the replicas have different seeds, it is also so for tensors, arrays and subsets, even sliced
-ones. A framework has no such declaration, so its script gets a warning.
+A difference gets only a warning if chance could explain it. That is always so for a Python generator. If the
+replicas have different seeds, it is also so for tensors, arrays and subsets, unless the replicas have cut
+them from different places.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, TypeVar
 
 import msgspec
@@ -25,7 +26,7 @@ from ftkit.data.discovery.verdict import DataKind, Reading, judge_replicas
 from ftkit.data.proxy import length_of
 from ftkit.data.sources import sharding
 from ftkit.data.walk import walk
-from ftkit.manager import Manager, loader_interface, passes_of, refusals_of
+from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.state.hidden import attributes_of
 from ftkit.telemetry.audible import AboutResult, ResultLogger
 
@@ -33,12 +34,14 @@ logger = ResultLogger(__name__)
 
 T = TypeVar("T")
 
+_FEW = 8
+"""So many equal steps between the first indices of a subset do not occur by chance."""
+
 EVIDENCE = "the replicas read different samples"
-_MAY_BE_DIVIDED = (
+_MAY_BE_DIVIDED = AboutResult(
     "the replicas may have different samples in %s. If the script chooses them by replica, they are DIVIDED "
     "TWICE, and each replica trains on 1/%d of its own, so give each replica all data. If they are drawn at "
-    "random, pass divided=False to ftkit.prepare, or group_rank and group_world_size to ftkit.DataLoader "
-    "(docs/data.md#who-divides-the-data)"
+    "random, that is harmless, and divided=False in ftkit.prepare says so (docs/data.md#who-divides-the-data)"
 )
 
 
@@ -49,7 +52,7 @@ def gather(exchange: Callable[[bytes], list[bytes] | None], own: T, kind: type[T
 
 
 def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: bool = False) -> bool:
-    """Return whether the replicas have their own shares. All must call this. An open answer is refused."""
+    """Return whether the replicas have their own shares, or warn if that is open. All must call this."""
 
     def of_all(own: T, kind: type[T]) -> list[T]:
         with loader_interface(manager).channel() as channel:
@@ -65,12 +68,10 @@ def have_shares(manager: Manager, loader: Any, label: str, *, orders_differ: boo
         read = probe.read_dataset if is_indexed else probe.read
         kind = judge_replicas(*(of_all(read(loader, is_seeded=True), Reading) for _ in range(2)))
     if len({*of_all(torch.initial_seed(), int)}) > 1 and all(of_all(_may_be_drawn(loader), bool)):
-        kind = DataKind.UNKNOWN if kind is DataKind.SHARES else kind
+        is_cut_alike = len({*of_all(_cuts(loader), str)}) == 1
+        kind = DataKind.UNKNOWN if kind is DataKind.SHARES and is_cut_alike else kind
     if kind is DataKind.UNKNOWN and not manager.settings.group_rank:
-        if passes_of(manager).has_framework:
-            logger.warning(AboutResult(_MAY_BE_DIVIDED), label, number)
-        else:
-            refusals_of(manager).add(_MAY_BE_DIVIDED % (label, number))
+        logger.warning(_MAY_BE_DIVIDED, label, number)
     return kind is DataKind.SHARES
 
 
@@ -78,6 +79,20 @@ def _outline(dataset: Any) -> str:
     """Return hashes of a dataset's attributes and of its first and last entries, without loading a sample."""
     scalars = {name: one for name, one in attributes_of(dataset).items() if type(one) in (int, str)}
     return ascii(probe.fields_of([len(dataset), scalars, *samples_at(dataset, [0, len(dataset) - 1])]))
+
+
+def _cuts(loader: Any) -> str:
+    """Return where each slice of the data begins. The indices of `random_split` are not in order."""
+    starts = []
+    for _, part in walk({"": getattr(loader, "dataset", loader)}):
+        if type(part) is torch.Tensor:
+            starts.append(part.storage_offset())
+        elif type(part) is np.ndarray and isinstance(part.base, np.ndarray):
+            starts.append(part.ctypes.data - part.base.ctypes.data)
+        elif isinstance(part, Subset) and len(part) > _FEW:
+            head = [int(index) for index in part.indices[: _FEW + 1]]
+            starts += head[:1] if len({after - before for before, after in pairwise(head)}) == 1 else []
+    return ascii(starts)
 
 
 def _may_be_drawn(loader: Any) -> bool:
