@@ -53,7 +53,7 @@ def main() -> None:
         sampler.set_epoch(epoch)
         pending = []
         for batch in loader:
-            pending.append(batch)
+            pending.append(batch[:0] if loader.batches.stands_in else batch)
             is_last = len(pending) == 2 or loader.is_at_end
             with nullcontext() if is_last else model.no_sync():
                 model(batch[:, None] / NUM_SAMPLES).square().mean().backward()

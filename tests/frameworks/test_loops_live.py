@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -59,10 +60,15 @@ def test_a_replica_dies_in_a_validation_and_rejoins(cluster, etcd_url: str, data
     job.wait(lambda: len(epochs_of(first[0], 2)) > 2, "the replica to rejoin", first + second, 120)
     num_epochs = finish(job, first + second)
     rows = [row for group in job.groups for row in group.rows()]
-    for epoch in range(num_epochs):
-        seen = [sample for row in rows if row.get("epoch") == epoch for sample in row["samples"]]
-        assert set(seen) == set(range(NUM_SAMPLES)), epoch
-        assert len(seen) < NUM_SAMPLES + 2 * 2 * ranks, "only an epoch's last step has fillers"
+    uses = Counter(dict.fromkeys(range(NUM_SAMPLES), 0))
+    for epoch in range(num_epochs):  # An epoch that lacks a replica leaves its last samples to the next.
+        own = [row for row in rows if row.get("epoch") == epoch]
+        before = uses.total()
+        uses.update(sample for row in own for sample in row["samples"])
+        assert max(uses.values()) - min(uses.values()) <= 1, epoch
+        if epoch == 0 or data == "stream":  # That stream has no length, so its epochs end with the data.
+            assert min(uses.values()) == max(uses.values()) == epoch + 1
+        assert uses.total() - before >= NUM_SAMPLES // 2, epoch
 
 
 @pytest.mark.extended

@@ -11,7 +11,7 @@ from tests.generated.mistakes import ports
 from tests.generated.shrink import shrink
 from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
 
-SPECS = [draw(seed) for seed in range(300)]
+SPECS = [draw(seed) for seed in range(400)]
 
 
 def test_a_seed_always_gives_the_same_valid_spec():
