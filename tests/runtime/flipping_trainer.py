@@ -72,7 +72,8 @@ def main() -> None:
                 turn = step // args.flip_every
                 flips_at = turn * args.flip_every + rng.randint(1, args.flip_every // 2)
                 early = rng.random() < 0.5
-            x = torch.rand(8, 149, generator=torch.Generator().manual_seed(step))
+            seed = 100 * step + manager.participating_rank()
+            x = torch.rand(8, 149, generator=torch.Generator().manual_seed(seed))
             for now in (True, False):
                 if flips_at and step >= flips_at and now is early:
                     flips_at = 0

@@ -132,7 +132,7 @@ def is_certain(call: Call) -> bool:
 
 
 def _names_in(statement: ast.stmt) -> set[str]:
-    return {getattr(node, "attr", None) or getattr(node, "id", "") for node in ast.walk(statement)}
+    return {getattr(node, "attr", "") or getattr(node, "id", "") for node in ast.walk(statement)}
 
 
 def _module(frame: FrameType) -> str:

@@ -177,7 +177,8 @@ def _outline(value: Any, depth: int, *, every: bool = False) -> object:
     if not depth or inspect.isroutine(value) or inspect.ismodule(value):
         return None
     if isinstance(value, list | tuple):
-        return len(value), [_outline(one, depth - 1) for one in (value if every else value[:1] + value[-1:])]
+        shown = value if every else [*value[:1], *value[-1:]]
+        return len(value), [_outline(one, depth - 1) for one in shown]
     entries = value if isinstance(value, dict) else attributes_of(value)
     return [_outline(one, depth - 1) for one in islice(entries.values(), 64)]
 

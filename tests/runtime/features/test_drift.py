@@ -147,7 +147,9 @@ def test_a_bit_that_flips_after_the_last_periodic_check_fails_the_replica_at_the
     """Otherwise the job would end well, and nobody would know that one result is wrong."""
     c = cluster(etcd_url, digest_every=10**6, min_replicas=2)
     groups = [c.start("trainer-0", "--steps", 8), c.start("trainer-1", "--steps", 8, "--flip-weight-at", 5)]
-    assert [group.process.wait(90) for group in groups] == [0, 2], groups[1].stderr()
+    c.wait_end(groups[:1])
+    assert groups[1].process.wait(90)
+    assert [row["error"] for row in groups[1].rows() if "error" in row] == ["ConfigError"]
     told = r"training has ended, but trainer-1 diverged from trainer-0 .* differ: 0\.weight"
     assert all(re.search(told, g.stderr()) for g in groups)
 
