@@ -34,7 +34,7 @@ class Situation:
     refused: str | None = None
     """For a feature that cannot be supported: a pattern for the error that names it at setup."""
     steps_before_refusal: int = 0
-    """The steps that must pass until the mistake can be told from a right script."""
+    """The steps that must begin until the mistake can be told from a right script."""
     warns: str | None = None
     """A pattern that one of ftkit's warnings must match."""
     warns_after_kill: str | None = None

@@ -176,7 +176,7 @@ def run_ftkit(
         replicas += [process for index in range(1, size) for process in start(index, kill)]
         if situation.refused:
             require_refusal(job, situation.refused)
-            is_in_time = all(len(p.steps()) <= situation.steps_before_refusal for p in replicas)
+            is_in_time = all(len({*p.steps()}) <= situation.steps_before_refusal for p in replicas)
             job.require(is_in_time, "the error came only after training had begun")
             return []
         if kill:

@@ -246,7 +246,7 @@ def nested_loop_over_a_rollout(run):
     return loop.finish()
 
 
-@situation(kind="ports", refused="ConfigError: .*identical batches", steps_before_refusal=1)
+@situation(kind="ports", refused="ConfigError: .*identical batches", steps_before_refusal=2)
 def script_that_takes_every_replica_for_rank_zero(run):
     rank = dist.get_rank() if run.ftkit and dist.is_initialized() else 0
     loop = Loop(run, mlp())

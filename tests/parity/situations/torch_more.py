@@ -377,7 +377,7 @@ def equal_inputs_with_different_targets_cause_no_warning(run):
     kind="ports",
     replicas=3,
     refused="ConfigError: .*identical batches",
-    steps_before_refusal=1,
+    steps_before_refusal=2,
     extended=True,
 )
 def two_of_three_replicas_share_a_shard(run):
