@@ -322,6 +322,7 @@ class _TrainingBatches:
         return self._batches.is_at_end
 
     def example(self) -> list[Any] | None:
+        self._prepared.unread.note_example()
         announce((length_of(self._batches) or 1) - 1)
         return [*islice(self._batches.look(), 1)] or None
 
@@ -421,7 +422,7 @@ class PreparedLoader(LoaderProxy):
     def _is_used(self) -> bool:
         """Return whether the script has done more with this loader than to look at one batch."""
         if not self._num_iterations:  # The job may have trained on it before this process started.
-            return self._has_ever_evaluated or self._batches.data_epoch > 0
+            return self._has_ever_evaluated or self._batches.data_epoch > 0 or self._batches.num_untrained > 0
         return self._has_ever_evaluated or self._batches.index > 0 or self._num_iterations > 1
 
     @property

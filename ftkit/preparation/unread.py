@@ -49,6 +49,10 @@ class UnreadLoaders(Feature):
         """Watch no loader any more, because the script trains on loaders that it prepares in each epoch."""
         self._for_training = []
 
+    def note_example(self) -> None:
+        """Record that a prepared loader has yielded a batch without a draw, as it does after a resume."""
+        self._has_drawn = True
+
     def on_vote(self) -> None:
         """Refuse a step whose batch is from a prepared loader's dataset, but from no prepared loader."""
         self._has_drawn |= self._passes.num_batches > 0

@@ -125,7 +125,7 @@ def test_the_loaders_epoch_waits_for_the_batch_of_a_lost_replica():
         ("half-saved", Shape(body="turns"), "preemption", 7, "turns"),
         ("counted-filler", Shape(loader="lanes", body="turns", batches=5), "error", 1, "turns"),
         ("missed-batch", Shape(loader="ftkit", body="turns"), "error", 9, "samples"),
-        ("lost-epoch", Shape(body="turns"), "save", 10, "samples"),
+        ("lost-epoch", Shape(body="turns"), "save", 10, "epochs"),
         ("early-rate", Shape(loader="ftkit", loop="loader"), "error", 4, "rate"),
         (
             "lost-call",
