@@ -306,8 +306,8 @@ class _TrainingBatches:
         self._features = features
         self._loops = loops_of(prepared.manager)
         self._epoch = self._loops.script.epoch if self._loops.script.is_in_epoch else None
-        planned = passes_of(prepared.manager).planned
-        self._traces = Traces(prepared.manager) if planned.may_lack else None
+        self._planned = passes_of(prepared.manager).planned
+        self._traces = Traces(prepared.manager) if self._planned.may_lack else None
         """Undoes the extra parts. Without any, the script gets a batch, and need not call `ftkit.parts`."""
         self.move: Callable[..., Any] | None = None
         self._length: int | None = None
@@ -355,7 +355,7 @@ class _TrainingBatches:
     def _lacks_replicas(self) -> bool:
         manager = self._prepared.manager
         is_short = len(adapter_interface(manager).step_members()) < manager.planned_replicas()
-        return manager.iteration_counts() and is_short and passes_of(manager).planned.shrinks
+        return manager.iteration_counts() and is_short and self._planned.shrinks
 
 
 class PreparedLoader(LoaderProxy):
