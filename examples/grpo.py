@@ -3,8 +3,8 @@
 ftkit launch --groups 2 -- examples/grpo.py
 
 The task is to answer a digit with the next digit. Each round samples answers from the policy, and then
-makes several updates on them. docs/loops.md explains the loop. The script cannot use the planned batch,
-because its training data comes from the policy and not from a loader.
+makes several updates on them. docs/loops.md explains the loop. No replica can take over another one's
+data, which comes from the policy and not from a loader, so the script lets its batch shrink.
 
 If a round is too long to repeat, use `manager.epochs(ROUNDS)` around `manager.steps((number + 1) * UPDATES)`.
 A replica can then join before any update, so sample from a frozen copy in `state`, and refresh that copy only
@@ -35,7 +35,7 @@ def roll_out() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
     return prompts, answers, distribution.log_prob(answers), advantages
 
 
-manager = ftkit.Manager()  # ftkit
+manager = ftkit.Manager(planned_batch=False)  # ftkit
 policy, optimizer = ftkit.prepare(manager, model, adam)  # ftkit
 
 for number in manager.steps(ROUNDS, count="iterations"):  # ftkit

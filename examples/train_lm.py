@@ -443,6 +443,7 @@ def train_with_shrinking_batch(
     manager = ftkit.Manager(
         load_state_dict=load_state_dict,
         state_dict=state_dict,
+        planned_batch=False,
         min_replicas=args.min_replicas,
         etcd=which_etcd(),
     )

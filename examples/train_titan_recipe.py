@@ -9,8 +9,8 @@ The training loop, model, parallelism, loss, optimizer and schedule come from to
 `Trainer` contain everything that ftkit adds. `recipe` and `Text` let the debug recipe run without a GPU or a
 download.
 
-The script uses the shrinking batch, because torchtitan's trainer reads each batch itself, and the planned
-batch lets a script read it only within `ftkit.parts`.
+The job waits while a replica is absent, because torchtitan's trainer reads each batch itself, and not within
+`ftkit.parts`. To train on with a smaller batch instead, set FTKIT_PLANNED_BATCH=0.
 """
 
 import argparse

@@ -523,7 +523,7 @@ class Manager:
     def batches_committed(self) -> int:
         """Return the number of batches in the committed steps, counting one per replica and step.
 
-        With `planned_batch`, the absent replicas count too, because their batches are trained.
+        An absent replica counts too if the others train on its batches.
         """
         return self._engine.step.batches_committed
 
@@ -803,13 +803,15 @@ class Manager:
     def state_dict(self) -> dict[str, int]:
         """Return the quorum id and the numbers of committed steps and batches, for a checkpoint.
 
-        With `planned_batch`, the result also holds the job's seed and its plan.
+        Unless the batch shrinks, the result also holds the job's seed and its plan.
         """
         self._driver.finish_update()
         step = self._engine.step
         epoch = self.version.epoch
         counters = {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
-        return {**counters, **step.passes.planned.seed.state_dict(), **self._engine.plan.save_entries()}
+        plan = self._engine.plan.save_entries()
+        takes_over = step.passes.planned.save_entries() if plan else {}
+        return {**counters, **step.passes.planned.seed.state_dict(), **plan, **takes_over}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Resume from the counters in a checkpoint; call this before the first step."""
@@ -821,6 +823,7 @@ class Manager:
         version = Version(int(state.get("epoch", 0)), int(state["step"]))
         self._engine.step.resume(version, int(state.get("batches_committed", 0)))
         self._engine.step.passes.planned.seed.load_state_dict(state)
+        self._engine.step.passes.planned.load_entries(state)
         self._engine.plan.load_entries(state)
 
     # -- hooks -------------------------------------------------------------------------------------

@@ -102,7 +102,7 @@ def train(folder: Path, paths: list[str], total: int, settings: dict[str, Any], 
     lanes = ftkit.Lanes(stream_of(paths, partial(note_read, log)), transform=pack)
     loader = DataLoader(lanes, BATCH, num_workers=WORKERS, multiprocessing_context="fork")
     model = torch.nn.Embedding.from_pretrained(torch.zeros(total, 1), freeze=False)
-    with ftkit.Manager(**settings) as manager:
+    with ftkit.Manager(planned_batch=False, **settings) as manager:
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         wrapped, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
         for _ in manager.epochs(1):

@@ -94,6 +94,7 @@ class Replica:
             job="bench",
             replica_id=f"replica-{number}",
             expected_replicas=2,
+            planned_batch=False,
             checkpoint_dir=str(folder / "checkpoints"),
             same_host=False,
             keeper_log="ERROR",

@@ -30,6 +30,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Cache bytecode, so that each subprocess does not compile the same modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# Most tests take replicas away and add others freely. The fixture `default_plan` restores the default.
+os.environ["FTKIT_PLANNED_BATCH"] = "0"
+
 # A process has only one such server, which is shared by all tests.
 multiprocessing.set_forkserver_preload(
     ["tests.algorithms.hsdp_cases", "tests.transport.shard_process", *warm.TORCH]
@@ -133,6 +136,12 @@ def changed_command(monkeypatch: pytest.MonkeyPatch) -> None:
     Use it only for such a test, because it also hides a false refusal.
     """
     monkeypatch.setenv("FTKIT_ACCEPT_CHANGES", "1")
+
+
+@pytest.fixture
+def default_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the test's jobs choose between taking over and waiting, as a user's do."""
+    monkeypatch.delenv("FTKIT_PLANNED_BATCH")
 
 
 @pytest.fixture

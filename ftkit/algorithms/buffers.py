@@ -210,6 +210,17 @@ class Buffers(Feature):
         self.is_due = not accumulates
         self.back_up(broadcasts=is_due)
 
+    def before_forward_of_part(self, *, accumulates: bool) -> None:
+        """Broadcast before a further pass of the own part, as DDP does. No extra part could receive that."""
+        planned = self._passes.planned
+        is_due = self.is_due and self.broadcasts
+        with planned.own_collectives():
+            self.before_forward(accumulates=accumulates)
+        if is_due and (
+            self._has_surprise() or not all(one.is_statistic for one in self._known.changing.values())
+        ):
+            planned.object_to("a second forward pass reads buffers that the first one has changed")
+
     def back_up(self, *, broadcasts: bool = False) -> None:
         """Back up the buffers in case the step fails. With `broadcasts`, broadcast them first."""
         self.adopt()

@@ -260,7 +260,7 @@ class Replica:
             self._after_forward()
 
     def before_parts(self) -> None:
-        """Broadcast the buffers that a forward pass may read. No broadcast follows within the parts."""
+        """Broadcast the buffers that a forward pass may read. The extra parts get no other broadcast."""
         if self._model.is_outdated():
             self.refresh()
         self.buffers.set_due(True)
@@ -460,7 +460,12 @@ class Replica:
         self._check_once()
         if self._model.is_outdated():
             self.refresh()
-        self.buffers.before_forward(accumulates=accumulates or passes.more_follow or passes.planned.in_part)
+        if passes.planned.in_part and passes.planned.is_default:
+            self.buffers.before_forward_of_part(accumulates=accumulates)
+        else:
+            self.buffers.before_forward(
+                accumulates=accumulates or passes.more_follow or passes.planned.in_part
+            )
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:

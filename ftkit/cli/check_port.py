@@ -11,9 +11,9 @@ finding, unless the undisturbed run crashes. What it could not record is listed 
 
 Without the lost replica, the survivors must reach its data, and must not repeat their own while over a
 quarter of a rank's is untrained. A script that has no loader and seeds each step does not need that run.
-With planned_batch, one replica instead trains in place of all, and must reach the same weights. The
-check names the running values that differ between the replicas, because an absence changes them. It replaces
-a planned_world_size with the number of its own processes.
+If the replicas take over each other's batches, one replica instead trains in place of all, and must reach the
+same weights. The check names the running values that differ between the replicas, because an absence changes
+them. It replaces a planned_world_size with the number of its own processes.
 
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
 files that the script writes are put back after each run, but its loggers still reach their servers. Give it
@@ -134,7 +134,6 @@ def run(args: argparse.Namespace) -> int:
     if share_one_gpu(child_environment(), args.groups * (args.nproc_per_group or 1)):
         print(SHARING, file=sys.stderr)
     findings: list[Finding] = []
-    # A default must not be passed on, because planned_batch=0 would contradict a script's planned_world_size.
     chosen = [name for name in _SETTINGS if getattr(args, name) is not None or is_set(name)]
     num_runs = 0
     warned: set[str] = set()

@@ -187,7 +187,9 @@ def run(args: argparse.Namespace) -> int:
         spec.log_dir.mkdir(parents=True, exist_ok=True)
     require_token(settings)
     environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
-    given = {name: getattr(args, name) for name in _TRAINERS}
+    given = {name: getattr(args, name) for name in _TRAINERS} | {"planned_batch": settings.planned_batch}
+    if settings.planned_batch is None and args.min_nproc_per_group:  # The flag asks for smaller batches.
+        given["planned_batch"] = False
     expected = settings.expected_replicas or spec.num_groups
     environ |= as_variables({**given, "min_replicas": settings.min_replicas, "expected_replicas": expected})
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")

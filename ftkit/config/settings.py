@@ -162,8 +162,8 @@ class Settings:
         0,
     )
     expected_replicas: int | None = _setting(
-        "number of replica groups that you start; the job waits up to `join_timeout` for that many before "
-        "its first step; without `planned_world_size`, this number also sizes epochs and schedules",
+        "number of replica groups that you start; without `planned_world_size`, it is the job's plan; a job "
+        "that can train with fewer waits up to `join_timeout` for them before its first step",
         values.whole(1),
         shown="`--groups` under `ftkit launch`, otherwise `min_replicas`",
     )
@@ -300,17 +300,17 @@ class Settings:
         values.read_bool,
         True,
     )
-    planned_batch: bool = _setting(
-        "turn on the planned batch without giving `planned_world_size`: each step trains on the batches of "
-        "all ranks that the job first started with, even while some are absent",
+    planned_batch: bool | None = _setting(
+        "true: the present ranks must take over the batches of absent ones, and a script that does not allow "
+        "this is refused; false: the batch shrinks while a replica is absent",
         values.read_bool,
-        False,
+        shown="take over if the script allows it, and otherwise wait; false for torchft's API",
     )
     planned_world_size: int | None = _setting(
         "the number of ranks whose batches each step trains on, so that the job trains the same model on any "
         "number of machines; this turns on `planned_batch`, and replicas beyond the plan wait as spares",
         values.whole(1, MOST_PLANNED),
-        shown="with `planned_batch`, the checkpoint's plan, or else the ranks of `expected_replicas`",
+        shown="the checkpoint's plan, or else the ranks of `expected_replicas`",
     )
     replicated_ranks: bool | None = _setting(
         "true if the ranks of a replica group each hold a copy of the model, as under DDP; false if they "
@@ -482,8 +482,8 @@ class Settings:
 
     @property
     def plan(self) -> int:
-        """The number of planned ranks in a job with a planned batch, and otherwise 0."""
-        return self.planned_replicas * self.group_world_size * self.planned_batch
+        """The number of planned ranks if `planned_batch` is on, and otherwise 0."""
+        return self.planned_replicas * self.group_world_size * bool(self.planned_batch)
 
     @property
     def awaited_replicas(self) -> int:
@@ -663,7 +663,9 @@ def _derive(found: dict[str, Any], origin: Mapping[str, str]) -> None:
         found["min_replicas"] = 1
         found["expected_replicas"] = None
     if (size := found["planned_world_size"]) is not None:
-        found["planned_batch"] |= not origin["planned_batch"]
+        # As for one setting, an argument overrides a variable.
+        overrides = origin["planned_world_size"].islower() and origin["planned_batch"].isupper()
+        found["planned_batch"] = found["planned_batch"] is not False or overrides
         found["max_replicas"] = found["max_replicas"] or max(size // found["group_world_size"], 1)
     if found["planned_batch"] and not found["max_replicas"]:
         found["max_replicas"] = max(found["expected_replicas"] or 0, found["min_replicas"])

@@ -107,6 +107,9 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
+    planned_replicas: int = 0
+    needs_all: bool = False
+    """See `Ticket.planned_replicas` and `Ticket.needs_all`."""
     defers: bool = False
     """Whether members that are behind should wait outside the quorum; see `Ticket.defers`."""
     unreached: tuple[str, ...] = ()
@@ -448,6 +451,8 @@ class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
 
 SPARE = "waiting as a spare"
 """The beginning of `Waiting.reason` while the quorum is full."""
+BEYOND_PLAN = "all replicas of the default plan are alive"
+"""`Waiting.reason` for a replica that nobody has planned for, not even as a spare."""
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):

@@ -44,6 +44,7 @@ from ftkit.core.model import (
     Ticket,
     Version,
 )
+from ftkit.core.plan_size import is_beyond_plan
 from ftkit.core.proposing import AtWork, Proposing
 from ftkit.core.quorum import View, is_live, pending_ticket, proposers, quorum_id
 from ftkit.core.seen import ENTER_S, RECORD_GRACE_S, RETRY_S, Repeater, Seen
@@ -359,6 +360,8 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
+            planned_replicas=want.planned_replicas,
+            needs_all=want.needs_all,
             defers=want.defers,
             unreached=want.unreached,
             stood_still=self._yields > 0,
@@ -711,6 +714,9 @@ class Member:
         limit = self.policy.max_replicas
         if quorum is not None and any(entry.replica_id == self.replica_id for entry in quorum.deferred):
             return "this replica has missed a commit, and receives the state before its peers' next step"
+        planned = 0 if self.want is None else self.want.planned_replicas
+        if planned and not 0 < limit <= planned and is_beyond_plan(self.seen, self.replica_id, planned):
+            return ev.BEYOND_PLAN
         if quorum is not None and 0 < limit <= len(quorum.members) and not self.seen.entry(self.replica_id):
             return f"{ev.SPARE}, because the quorum already has max_replicas={limit} members"
         return "waiting for the next quorum" + (f" to be formed by {order[0]}" if order else "")

@@ -214,6 +214,10 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     New replicas cannot join in the middle of a training loop iteration. After a failure at such a point, the
     member uses a smaller quorum to reach the end of the iteration. That quorum commits no steps.
     """
+    planned_replicas: int = 0
+    """The most members that a job with the default plan has batches for, or 0 (invariant I25)."""
+    needs_all: bool = False
+    """Whether a step from this replica's state needs all `planned_replicas`."""
     defers: bool = False
     """Whether the member is between two steps, at a place from which a healed replica could not continue."""
     unreached: tuple[str, ...] = ()
@@ -388,7 +392,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the members have a `checkpoint_dir`."""
     snapshots: bool = False
     """Whether the members have a `snapshot_dir`."""
-    planned_batch: bool = False
+    planned_batch: bool | None = False
+    """The setting, which is None for the default plan."""
     plan: int = 0
     """The number of planned ranks with `planned_batch`."""
     token_sha256: str = ""

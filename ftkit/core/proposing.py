@@ -18,6 +18,7 @@ from ftkit.core import events as ev
 from ftkit.core.ending import repeater_among
 from ftkit.core.judge import final_step
 from ftkit.core.model import Policy, Quorum, Run, Version
+from ftkit.core.plan_size import sized
 from ftkit.core.planned_change import PAUSE_S, follow, restarts_pause
 from ftkit.core.quorum import Propose, Wait, decide, quorum_id
 from ftkit.core.seen import Seen
@@ -85,7 +86,7 @@ class Proposing:
         finished_at = None
         if at_work is None:
             finished_at = final_step(seen, run)
-            policy = self._policy
+            policy = sized(seen, self._policy)
             if finished_at is not None:  # the quorum commits nothing, so any number of members will do
                 policy = msgspec.structs.replace(policy, min_replicas=1, expected_replicas=0)
             decision = decide(seen, policy, now)
@@ -97,7 +98,8 @@ class Proposing:
             self._trained_in = running
             if (previous is None or previous.id != running.id) and restarts_pause(previous, running):
                 self._pause_begun = now
-            decision = follow(seen, running, at_work.version, self._policy, now, begun=self._pause_begun)
+            policy = sized(seen, self._policy, is_running=True)
+            decision = follow(seen, running, at_work.version, policy, now, begun=self._pause_begun)
         if isinstance(decision, Wait):
             self._ready_since = None
             self._waited_at = now
@@ -142,7 +144,8 @@ class Proposing:
         if self._healed_in != running.id and not has_paused:
             self._pause_begun = now
         self._healed_in = running.id
-        decision = follow(seen, running, version, self._policy, now, begun=self._pause_begun)
+        policy = sized(seen, self._policy, is_running=True)
+        decision = follow(seen, running, version, policy, now, begun=self._pause_begun)
         # I1: only their higher version shows which members of a planned quorum are training.
         if isinstance(decision, Propose) and any(
             entry.version >= version and not running.names(*entry[:2]) for entry in decision.members

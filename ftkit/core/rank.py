@@ -109,7 +109,10 @@ class Rank:
         after a step has run for `patience_s` seconds, the failure is blamed on slowness and not on an error.
         """
         self.replica_id = replica_id
-        self._min_replicas = min_replicas
+        self.min_replicas = self._set_minimum = min_replicas
+        """The fewest members with which this rank commits a step."""
+        self.planned_replicas = 0
+        """The size of the default plan, or 0 if the job has none."""
         self._max_retries = max_retries
         self._init_sync = init_sync
         self._patience_s = patience_s
@@ -475,6 +478,11 @@ class Rank:
         has_changed = self._failures > 0 and [s[:2] for s in before] != [s[:2] for s in entries]
         return self.has_waited or has_changed or len(self.quorum.versions) > 1
 
+    def plan_for(self, replicas: int, *, needs_all: bool) -> None:
+        """Set the size of the default plan, and whether a step needs all of its replicas (I25)."""
+        self.planned_replicas = replicas
+        self.min_replicas = max(self._set_minimum, replicas * needs_all)
+
     def want(self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False) -> Want:
         """Build the message with which this rank asks for a new quorum.
 
@@ -490,6 +498,8 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
+            planned_replicas=self.planned_replicas,
+            needs_all=0 < self.planned_replicas <= self.min_replicas,
             defers=self._defers and self.loop.is_at_top,
             unreached=unreached,
             trains_since=self.trains_since,
@@ -676,7 +686,7 @@ class Rank:
 
         The value is False in the middle of a loop iteration, because no replica can join there.
         """
-        too_few = self.quorum is not None and len(self.quorum.members) < self._min_replicas
+        too_few = self.quorum is not None and len(self.quorum.members) < self.min_replicas
         return too_few and not self._is_in_the_middle
 
     @property
@@ -782,7 +792,7 @@ class Rank:
         """
         assert self.phase is Phase.READY, self.phase
         self.rests = False
-        too_few = self.quorum is not None and len(self.quorum.members) < self._min_replicas
+        too_few = self.quorum is not None and len(self.quorum.members) < self.min_replicas
         self.loop.begin(can_commit=not too_few)
         self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING
 
@@ -817,6 +827,7 @@ class Rank:
         self._next = ready if self.loop.is_at_top and not self._cannot_serve else None
         whole = ok and not self.error and self.version >= FRESH and not self.lacks_moments  # I5
         whole = whole and self.quorum.finished_at is None  # I11
+        whole = whole and len(self.quorum.members) >= self.min_replicas  # I25: the peers may need fewer.
         leaves = self.leaving and self.loop.is_at_top
         following = self._next.id if self._next is not None else ALL_LEAVE if leaves else self.quorum.id
         step = self.version.step
@@ -837,7 +848,7 @@ class Rank:
         if reduced is None:
             self.fail("a vote failed")
             return pack(RankVerdict(has_failed=True))
-        verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
+        verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self.min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")

@@ -25,6 +25,7 @@ from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Departed, Policy, Quorum, QuorumMember, Version
+from ftkit.core.plan_size import sized
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
@@ -387,7 +388,7 @@ def _state(job: JobView, view: View, policy: Policy, now: float) -> tuple[str, s
     if quorum is not None and not over:
         stall = _why_stalled(job, quorum)
         return "stalled" if stall else "training", stall
-    decision = decide(view, policy, now)
+    decision = decide(view, sized(view, policy), now)
     if isinstance(decision, Propose):
         names = ", ".join(s.replica_id for s in decision.members)
         return "forming", f"quorum {decision.id} may form with {names} ({decision.reason})"

@@ -119,7 +119,7 @@ class Batches(LoaderProxy):
             manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
-        self._planner = Planner(manager, self._feed) if manager.settings.planned_batch else Unplanned()
+        self._planner = Planner(manager, self._feed) if self._passes.planned.is_on else Unplanned()
         self._epochs = Epochs(
             manager,
             self._feed,
@@ -268,6 +268,7 @@ class Batches(LoaderProxy):
         if not self.is_at_end:  # The end begins no step, because the peers may have finished.
             self._runtime.start_step()
             self._follow_framework()
+            self._passes.planned.before_draw()
             self._planner.agree()
         while not self.is_at_end:
             lanes = self._epochs.lanes
@@ -312,11 +313,12 @@ class Batches(LoaderProxy):
     def _draw_from_epoch(self) -> Drawn | None:
         """Draw the epoch's next batches. If it has none left, move on to the next epoch and return None."""
         self._epochs.divide()
+        planner = self._epochs.planner()
         is_shared = self._epochs.source.is_shared
         ranks = (
             self._feed.ranks() if is_shared else [(one, self._feed.rank) for one in self._runtime.takers()]
         )
-        rule = self._planner.rule(ranks) if is_shared else BatchRule(is_shared=False)
+        rule = planner.rule(ranks) if is_shared else BatchRule(is_shared=False)
         count = rule.count(ranks)
         epoch, total = self._epochs.read(count)
         start = self._limited(self._ledger.head) if is_shared else self._ledger.head
@@ -370,7 +372,8 @@ class Batches(LoaderProxy):
         if filler:
             own = [own[0]._replace(weight=0)]
         self._passes.begin_batch(is_last=True, stands_in=not own[0].weight, mutes=bool(filler))
-        return self._planner.hand_out(draw, own, filler or self._planner.load(epoch, draw, own, rule), left)
+        planner = self._epochs.planner()
+        return planner.hand_out(draw, own, filler or planner.load(epoch, draw, own, rule), left)
 
     def _check_draw(self, epoch: Epoch, start: Place, first: int, count: int, batch: Any) -> None:
         """Show a draw that begins at the position `first` to the checks of the data's order."""
@@ -386,7 +389,8 @@ class Batches(LoaderProxy):
         """Draw from lanes. They decide which slots have a batch, so the ledger's positions only count."""
         start = self._ledger.head
         ranks = self._feed.ranks()
-        rule = self._planner.rule(ranks)._replace(rotates=False)  # To move a lane takes a replay.
+        planner = self._epochs.planner()
+        rule = planner.rule(ranks)._replace(rotates=False)  # To move a lane takes a replay.
         with self._runtime.spend(Use.DATA):
             found = lanes.deal(start, self._feed.ranks(is_moved=False), self._feed.me, rule.takers(ranks, 0))
         if self._loop is None:
@@ -406,7 +410,7 @@ class Batches(LoaderProxy):
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
         self._passes.begin_batch(is_last=True, stands_in=not own[0].weight, mutes=True)
         batches = [copy.copy(found.batches[part.slot]) for part in own]  # A repeat needs any popped keys.
-        return self._planner.hand_out(draw, own, batches, 0 if found.is_last else None)
+        return planner.hand_out(draw, own, batches, 0 if found.is_last else None)
 
     def _warn_of_costs(self) -> None:
         if self._note and self._ledger.num_votes and not (self.has_shares or self._epochs.lanes):

@@ -367,7 +367,7 @@ class Epochs(Feature):
             self._counters.opening(number),
             self._ordering(number),
         ):
-            self._planner.before_opening(self.source, number)
+            self.planner().before_opening(self.source, number)
             self._open[number] = epoch = self.source.open(number, world_size)
             self._begun[number] = {
                 "world_size": world_size,
@@ -394,8 +394,17 @@ class Epochs(Feature):
         self.promised = length_of(self.loader) if is_for_lightning else epoch.declared
         return epoch
 
+    @property
+    def _is_own(self) -> bool:
+        return not self.lanes and (self.division.has_shares or not self.source.is_shared)
+
+    def planner(self) -> Unplanned:
+        """Return the planner, which is `Unplanned` from the moment at which the loader allows no plan."""
+        self._planner = self._planner.for_source(None if self.lanes else self.source, is_own=self._is_own)
+        return self._planner
+
     def _ordering(self, number: int) -> AbstractContextManager[None]:
-        return self._planner.ordering(number, is_own=self.division.has_shares or not self.source.is_shared)
+        return self.planner().ordering(number, is_own=self._is_own)
 
     @contextmanager
     def _announcing(self, place: Place) -> Iterator[None]:

@@ -40,6 +40,11 @@ _PRICE = (
     "%.0f %% of the passes are idle. A larger planned_world_size with smaller batches loses less "
     "(docs/planned-batch.md)"
 )
+_UNDIVIDED = (
+    "planned_batch needs ftkit to divide the loader %r, so that any replica can load any batch. Give a "
+    "stream to ftkit.Lanes, and a dataset a DistributedSampler"
+)
+_TOO_MANY = "planned_batch needs at most %d replicas, with equally many ranks"
 _UNREPEATABLE = (
     "planned_batch has loaded a batch of %r twice with the same seeds, and the results differ. Let the "
     "dataset and collate_fn draw from the global generators of torch, Python or NumPy. Seed any other "
@@ -60,11 +65,15 @@ class Unplanned:
     def agree(self) -> None:
         """Run the collectives that precede a draw."""
 
-    def ordering(self, epoch: int, *, is_own: bool) -> AbstractContextManager[None]:
-        """Return the context in which the samplers shuffle an epoch, or a stream begins it.
+    def for_source(self, source: object, *, is_own: bool) -> Unplanned:
+        """Return the planner that can load from `source`.
 
         `is_own` means that each rank has a loader of its own, which no other replica could stand in for.
         """
+        return self
+
+    def ordering(self, epoch: int, *, is_own: bool) -> AbstractContextManager[None]:
+        """Return the context in which the samplers shuffle an epoch, or a stream begins it."""
         return nullcontext()
 
     def before_opening(self, source: IndexedSource | StreamedSource, epoch: int) -> None:
@@ -109,6 +118,8 @@ class Planner(Unplanned):
         """Whether the job has named the price of an absence. This is replicated."""
         self._is_new = True
         """Whether this process has yet to commit a batch. Until then, the costly checks run."""
+        self._has_watched = False
+        """Whether it has committed a batch whose parts were watched thoroughly."""
         self._generators: Generators = {}
         self._globals: Generators = {}
         self._is_own = False
@@ -119,6 +130,7 @@ class Planner(Unplanned):
         if self._is_new and self._generators:  # The step has drawn from this loader.
             self._is_new = False
             self._seed.settle()
+        self._has_watched |= self._passes.planned.may_lack and not self._is_new
 
     def agree(self) -> None:
         """Before a draw, adopt the first member's seed, unless the job has its seed already."""
@@ -141,13 +153,24 @@ class Planner(Unplanned):
     def _batch_key(self, epoch: int, position: int, use: object) -> str:
         return self._seed.key(self.name, epoch, position, self._rank if self._is_own else 0, use)
 
+    def for_source(self, source: object, *, is_own: bool) -> Unplanned:
+        """Return this planner, unless no replica could load another one's batches."""
+        planned = self._passes.planned
+        if planned.shrinks:
+            return Unplanned()
+        if is_own and planned.num_planned() > 1:
+            why = _UNDIVIDED % self._dealer.name
+        elif isinstance(source, StreamedSource) and source.has_persistent_readers:
+            why = "planned_batch cannot seed a stream's persistent workers; use ftkit.Lanes"
+        elif self._dealer.has_unequal_groups:
+            why = _TOO_MANY % planned.num_planned()
+        else:
+            return self
+        planned.object_to(why, is_common=True)
+        return Unplanned()
+
     def ordering(self, epoch: int, *, is_own: bool) -> AbstractContextManager[None]:
         """Return a context in which the global generators have the epoch's seed."""
-        if is_own and self._manager.planned_replicas() > 1:
-            raise ConfigError(
-                f"planned_batch needs ftkit to divide the loader {self._dealer.name!r}, so that any replica "
-                "can load any batch. Give a stream to ftkit.Lanes, and a dataset a DistributedSampler"
-            )
         self._is_own = is_own
         # A script that divides its data may count on its ranks' seeds being equal, or being different.
         return seeded(self._seed.key(self.name, epoch, follows_script=is_own), global_generators())
@@ -160,8 +183,8 @@ class Planner(Unplanned):
         """Return the rule with one slot for each planned rank, and say once if many passes are idle."""
         replicas = self._manager.planned_replicas()
         planned = replicas * self._dealer.num_ranks
-        if self._dealer.has_unequal_groups or len(ranks) > planned:
-            raise ConfigError(f"planned_batch needs at most {replicas} replicas, with equally many ranks")
+        if len(ranks) > planned:
+            raise ConfigError(_TOO_MANY % replicas)
         most = -(-planned // len(ranks))
         idle = 1 - planned / (most * len(ranks))
         if idle > _SMALL_PRICE and self._runtime.counts and not self._has_told:
@@ -192,7 +215,9 @@ class Planner(Unplanned):
             with self._runtime.spend(Use.DATA), restored(self._globals):
                 return get(position)
 
-        is_checked = self._is_new and self._dealer.is_new("twice", Place())
+        # Any rank's version of a batch is right for the default plan, and a second load may have effects.
+        is_checked = self._is_new and not self._passes.planned.is_default
+        is_checked = is_checked and self._dealer.is_new("twice", Place())
         if is_checked and hash_of(get(own[0].first)) != hash_of(get(own[0].first)):
             raise ConfigError(_UNREPEATABLE % self._dealer.name)
         batches: list[Any] = []
@@ -220,10 +245,15 @@ class Planner(Unplanned):
         )
         if planned.needs_trial and not extra:
             extra.append(replace(first, batch=deep_copy_of(first.batch), is_trial=True, reached={}))
-        key = self._seed.key(self.name, *own[0].seed[:2], "step") if planned.may_lack else first.key
-        self._seed.begin_step(key, self._globals, is_common=planned.may_lack)
+        common = self._seed.key(self.name, *own[0].seed[:2], "step")
+        if planned.is_default and not (planned.may_lack or self._seed.differs):
+            first.key = common  # As under DDP, ranks with equal seeds draw equal numbers.
+        key = common if planned.may_lack else first.key
+        self._seed.begin_step(
+            key, self._globals, is_common=planned.may_lack or (planned.is_default and self._is_new)
+        )
         self._passes.note_parts(draw, len(own))
-        return Drawn(draw, [*extra, first], left, key, self._generators, self._is_new)
+        return Drawn(draw, [*extra, first], left, key, self._generators, not self._has_watched)
 
     def state_dict(self) -> dict[str, Any]:
         """Return whether the job has named its price."""

@@ -30,7 +30,8 @@ _AGREED = (
     "takeover_after",
     "digest_every",
 )
-_SET_OR_NOT = {"planned_batch": "planned_batch", "checkpoints": "checkpoint_dir", "snapshots": "snapshot_dir"}
+_SET_OR_NOT = {"checkpoints": "checkpoint_dir", "snapshots": "snapshot_dir"}
+_CHOICES = {None: "not set", True: "on", False: "off"}
 
 _OTHER_TOKEN = "this replica's token differs from the one that the job was started with"
 
@@ -61,7 +62,7 @@ def own_config(
     digest_every: int,
     checkpoints: bool = False,
     snapshots: bool = False,
-    planned_batch: bool = False,
+    planned_batch: bool | None = False,
     plan: int = 0,
     token: str | None,
     fingerprint: str,
@@ -99,7 +100,10 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
     """Describe the first setting in which a group differs from its job, or return None if they match."""
     if ours.schema != theirs.schema:
         return f"this replica uses protocol version {ours.schema}, but the job uses version {theirs.schema}"
-    for name, setting in _SET_OR_NOT.items():  # These come first, because planned_batch sets max_replicas.
+    if ours.planned_batch != theirs.planned_batch:  # This comes first, because it sets max_replicas.
+        here, there = (_CHOICES[one.planned_batch] for one in (ours, theirs))
+        return f"planned_batch is {here} here and {there} in the job"
+    for name, setting in _SET_OR_NOT.items():
         if getattr(ours, name) != getattr(theirs, name):
             where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
             return f"{setting} is set {where}"

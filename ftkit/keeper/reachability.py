@@ -164,7 +164,8 @@ class Reachability:
         apart = {name for name, (address, _) in self._failed.items() if has_address(name, address)}
         if self._is_held:
             # With too few reachable peers, every quorum would fail at once and use up the retries.
-            too_few = bool(apart) and len(members) - len(apart) < self._settings.min_replicas
+            needed = max(self._settings.min_replicas, want.planned_replicas * want.needs_all)
+            too_few = bool(apart) and len(members) - len(apart) < needed
             if not self._next_at or self._unreachable_since is not None or too_few:
                 return None
             self._is_held = False

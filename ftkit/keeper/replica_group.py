@@ -154,6 +154,8 @@ class ReplicaGroup:
             shrink_only=any(w.shrink_only for w in wants),
             salvages=all(w.salvages for w in wants),
             few_will_do=all(w.few_will_do for w in wants),
+            planned_replicas=max(w.planned_replicas for w in wants),
+            needs_all=any(w.needs_all for w in wants),
             defers=all(w.defers for w in wants),
             resumed=any(w.resumed for w in wants),
             unreached=tuple(sorted({name for w in wants for name in w.unreached})),

@@ -10,7 +10,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from ftkit.lightning.checkpoints import UnreadableCheckpoint
 from ftkit.lightning.options import Options, check_processes
 from ftkit.lightning.place import device_at
-from ftkit.manager import Manager, is_main_process
+from ftkit.manager import Manager, is_main_process, passes_of
 from ftkit.preparation.prepared import place_of, planned_place
 
 Base: Any = object
@@ -72,7 +72,8 @@ class CommonStrategy(Base):  # type: ignore[misc]  # see above
         if not manager.quorum_id and self.world_size > ranks:
             writes = is_main_process(manager, has_rank_zero=self.global_rank == 0)
             self.global_rank = 0 if writes else self.global_rank or ranks
-        if manager.settings.planned_batch:
+        planned = passes_of(manager).planned
+        if planned.is_on:
             self.world_size = manager.planned_world_size
 
     def _choose_device(self, manager: Manager) -> None:

@@ -62,7 +62,9 @@ class TrainingLoaders:
         """What `num_training_batches` would be with the expected replicas, if ftkit has changed it."""
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
         planned = passes_of(manager).planned
-        self.runner = PartRunner(manager, trainer) if planned.may_lack else None
+        if trainer.lightning_module.automatic_optimization:
+            planned.declare_parts()
+        self.runner = PartRunner(manager, trainer) if planned.may_take_over else None
         self.resumed: Sequence[Any] = ()
         """The saved read position of each loader, if the fit resumes from a checkpoint."""
 

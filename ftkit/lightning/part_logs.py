@@ -127,8 +127,6 @@ class PartLogs(Feature):
     def _exchange(self) -> list[_Entry]:
         """Return the entries of all ranks, or this rank's own if the step has failed."""
         own = [replace(entry, value=float(entry.value)) for entry in self._entries]
-        if not self._planned.may_lack:
-            return own
         with self._planned.own_collectives():
             answers = try_exchange(self._manager, msgspec.msgpack.encode(own)) or []
         return [entry for one in answers for entry in msgspec.msgpack.decode(one, type=list[_Entry])] or own

@@ -7,20 +7,19 @@ runs `training_step`, the transfer hooks and `backward` for each extra batch too
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
 from ftkit.data.drawn import Drawn, LoadedPart, Unloaded
 from ftkit.data.proxy import patched
-from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.attributes import is_from_lightning
 from ftkit.lightning.part_logs import PartLogs
 from ftkit.manager import Manager, passes_of
-from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.running import Parts, expect_parts
 from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.parts.watch import Marks, marks_of
 from ftkit.runtime.checks.batch_check import tensors_within
@@ -75,6 +74,9 @@ class PartRunner:
 
     def begin_transfer(self, draws: Sequence[Drawn]) -> None:
         """Take each loader's latest draw, and seed the hooks that Lightning calls next for the own batch."""
+        self._drawn = None
+        if not all(draw.key for draw in draws):  # A loader allows no plan.
+            return
         parts = [self._combined(alike) for alike in zip(*(draw.parts for draw in draws), strict=True)]
         self._drawn = replace(draws[-1], parts=parts)
         self._traces.note_draw()
@@ -85,7 +87,7 @@ class PartRunner:
     def _combined(self, parts: Sequence[LoadedPart]) -> LoadedPart:
         """Return the part that has one planned rank's batch from each loader, as Lightning arranges them."""
         if len(parts) > 1 and any(part.is_filler for part in parts):
-            raise ConfigError(
+            self._planned.object_to(
                 "with planned_batch and several training loaders, a planned rank has run out of lanes. "
                 "Let the lanes repeat, and limit the number of steps"
             )
@@ -107,15 +109,35 @@ class PartRunner:
         assert self._drawn is not None, "a batch was drawn"
         assert self._marks is not None, "it was moved to the device"
         now = marks_of([*tensors_within(self._drawn.parts[-1].batch)])
-        if self._marks.versions and not self._marks.matches(now):
-            raise ConfigError(_EDITED)
+        if self._planned.may_lack and self._marks.versions and not self._marks.matches(now):
+            self._planned.object_to(_EDITED)
         self._marks = marks_of(())  # LBFGS calls the closure again, after `training_step` has had the batch.
         return _ModuleParts(self._manager, self._drawn, self._traces, self._trainer, self.logs)
+
+    def for_script(self, batch: Any) -> Any:
+        """Return what a `training_step` with manual optimization gets in place of its own batch."""
+        if self._drawn is not None and self._planned.may_lack:
+            return self.item()
+        expect_parts(self._open_plain)
+        return batch
+
+    @contextmanager
+    def _open_plain(self) -> Iterator[None]:
+        """Collect the logs of a step that needs all replicas, because the epoch's totals are kept here."""
+        self._planned.note_parts()
+        if self._drawn is None:
+            yield
+            return
+        own = self._drawn.parts[-1]
+        with self.logs.collecting(own, own.batch, is_own=True):
+            yield
+        self.logs.share()
 
     def make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Return Lightning's closure for a batch, extended to all parts of the latest draw."""
         closure = make(*args, **kwargs)
-        closure.closure = partial(self._run, closure, closure.closure)
+        if self._drawn is not None:
+            closure.closure = partial(self._run, closure, closure.closure)
         return closure
 
     def _run(self, closure: Any, run: Callable[[], Any]) -> Any:

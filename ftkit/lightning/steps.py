@@ -324,7 +324,7 @@ class Steps(CommonStrategy):
             if num_batches == 1:
                 self.iterations.protect(is_batch=True)
             if self.loaders.runner is not None:
-                args = (self.loaders.runner.item(), *args[1:])
+                args = (self.loaders.runner.for_script(args[0]), *args[1:])
             try:
                 output = self._forward(*args)
             except _NotCommitted:

@@ -294,6 +294,7 @@ class Probe(UpdateRecorder, Feature):
         if runtime.in_state_callback():
             return False
         self._num_updates += self._is_restart
+        planned = passes_of(self._manager).planned
         saves = {} if self._framework in TRAINERS else {SAVES: str(self.update.num_saves)}
         self.update = msgspec.structs.replace(
             self.update,
@@ -307,7 +308,9 @@ class Probe(UpdateRecorder, Feature):
             framework=self._framework,
             is_counted=loops_of(self._manager).script.is_running,
             has_loader=runtime.has_loader(),
-            has_planned_batch=self._manager.settings.planned_batch,
+            has_planned_batch=planned.is_on,
+            has_default_plan=planned.is_default,
+            takes_over=planned.takes_over,
         )
         self._summary.own = {}  # Further optimizers may share this step.
         self._is_after_fault = False

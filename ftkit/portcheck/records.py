@@ -224,6 +224,9 @@ class Update(msgspec.Struct, kw_only=True):
     has_loader: bool = False
     """Whether ftkit assigns the batches."""
     has_planned_batch: bool = False
+    has_default_plan: bool = False
+    takes_over: bool = False
+    """Whether the job would train on the batches of an absent replica."""
     epsilon: float = 0.0
     """The relative rounding error of the least precise weight."""
 

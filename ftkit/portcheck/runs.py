@@ -91,7 +91,9 @@ class PortCheck:
             return
         if self.reference:
             yield from self._with_reference(base)
-        if base.updates[0, 0].has_planned_batch and self.groups > 1:
+        first = base.updates[0, 0]
+        waits = first.has_planned_batch and first.has_default_plan and not self._takes_over(base.plan)
+        if first.has_planned_batch and self.groups > 1 and not waits:
             yield from self._with_stand_in(base.plan)
         step = choose_fault(base).step
         counts = {update.step: update.index for update in reversed(base.of_process(0))}
@@ -100,24 +102,30 @@ class PortCheck:
         plan = replace(plan, kind=RunKind.KILL if self.groups > 1 else RunKind.LOSS)
         yield from self._judged(base, self._run(plan, checkpoint_every=step))
         if self.groups > 1:
-            yield from self._with_survivors(base, plan)
+            yield from self._with_survivors(base, plan, waits=waits)
         if (early := choose_early_fault(base).step) < step:
             plan = replace(plan, fault_step=early, is_early=True)
             yield from self._judged(
                 base, self._run(plan, checkpoint_every=early if self.groups == 1 else 0, checkpoint_keep=1)
             )
 
+    def _takes_over(self, plan: RunPlan) -> bool:
+        """Return whether a script with the default plan trains on without a replica."""
+        updates = self._run(replace(plan, kind=RunKind.PLANNED), min_replicas=1).of_process(0)
+        return not updates or updates[-1].takes_over  # The next run reports an error.
+
     def _with_stand_in(self, plan: RunPlan) -> Iterator[Result]:
         """Yield the results of the planned replicas and of one in their place, both with ftkit's seeds."""
-        planned = self._run(replace(plan, kind=RunKind.PLANNED), min_replicas=1)
+        # The default plan would wait for all replicas in its first step.
+        planned = self._run(replace(plan, kind=RunKind.PLANNED), min_replicas=1, planned_batch=True)
         if planned.error:
             yield planned, judge(planned, planned)
             return
         waits: dict[str, Any] = {"join_timeout": 5, "rendezvous_timeout": None}  # The others never come.
-        run = self._run(replace(plan, kind=RunKind.STAND_IN), min_replicas=1, **waits)
+        run = self._run(replace(plan, kind=RunKind.STAND_IN), min_replicas=1, planned_batch=True, **waits)
         yield run, judge(planned, run)
 
-    def _with_survivors(self, base: PortRun, plan: RunPlan) -> Iterator[Result]:
+    def _with_survivors(self, base: PortRun, plan: RunPlan, *, waits: bool) -> Iterator[Result]:
         """Yield the results of the runs that follow the kill of `plan` in a job of several groups."""
         step = plan.fault_step
         counts = plan.updates_before
@@ -131,6 +139,8 @@ class PortCheck:
                 PortRun(plan=replace(plan, kind=RunKind.LOSS)),
                 [Finding(Gravity.INCONCLUSIVE, _NO_CHECKPOINT)],
             )
+        if waits:  # The job commits no step without a replica.
+            return
         # Fewer replicas may need more steps for the same data.
         plan = replace(plan, kind=RunKind.ABSENCE, limit=plan.limit * (1 + base.has_ended))
         plan = replace(plan, return_step=step + len(counts) // 8, leave_step=max(counts) - len(counts) // 6)

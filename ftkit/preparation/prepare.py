@@ -94,7 +94,7 @@ def prepare(
     (an `IterableDataset`), each rank reads all of it, and keeps only its own batches.
 
     At the end of the data, there may be no batch left for a rank. That rank runs a copy of another batch.
-    Without a planned batch, the copy's gradient gets a weight of zero.
+    With the shrinking batch, the copy's gradient gets a weight of zero.
 
     **Data that the script has already divided.** A script may give each rank its own share of the data, for
     example by slicing the dataset. Each rank then gets all batches of its own loader, as under DDP. Such a

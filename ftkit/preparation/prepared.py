@@ -34,7 +34,7 @@ from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.loop.iterations import part_of
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refusals_of, state_of
 from ftkit.preparation.attributes import ModelAttributes
-from ftkit.preparation.parts.running import Parts
+from ftkit.preparation.parts.running import Parts, expect_parts
 from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.torch_inside import device_of
 from ftkit.preparation.unprepared import OptimizerCheck
@@ -307,7 +307,7 @@ class _TrainingBatches:
         self._loops = loops_of(prepared.manager)
         self._epoch = self._loops.script.epoch if self._loops.script.is_in_epoch else None
         self._planned = passes_of(prepared.manager).planned
-        self._traces = Traces(prepared.manager) if self._planned.may_lack else None
+        self._traces = Traces(prepared.manager) if self._planned.may_take_over else None
         """Undoes the extra parts. Without any, the script gets a batch, and need not call `ftkit.parts`."""
         self.move: Callable[..., Any] | None = None
         self._length: int | None = None
@@ -337,10 +337,15 @@ class _TrainingBatches:
             return None
         announce(drawn.draw.start.index)
         self._check_length()
-        if self._traces is None:
+        if self._traces is None or not self._planned.may_lack:
+            expect_parts(self._open_plain)
             return [drawn.batch]
         self._traces.note_draw()
         return [Parts(self._prepared.manager, drawn, self._traces, self.move)]
+
+    def _open_plain(self) -> AbstractContextManager[None]:
+        self._planned.note_parts()
+        return nullcontext()
 
     def _check_length(self) -> None:
         loops = self._loops

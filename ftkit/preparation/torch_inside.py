@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from transport.state.subclasses import clone, is_wrapper
 
@@ -47,3 +47,8 @@ def host_copy(state: Any) -> Any:
 
     copies = {id(one): to_host(one) for one in tree_leaves(state) if isinstance(one, torch.Tensor)}
     return copy.deepcopy(state, copies)
+
+
+def map_instances(kind: type, function: Callable[[Any], Any], tree: Any) -> Any:
+    """Return nested lists, tuples and dicts in which `function` has replaced each instance of `kind`."""
+    return tree_map_only(kind, function, tree)

@@ -74,7 +74,7 @@ NAMES = {
         ".optim.lr_scheduler:": "_wrapped_by_lr_sched",
         ".optim.optimizer:": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
         ".utils._python_dispatch:": "is_traceable_wrapper_subclass",
-        ".utils._pytree:": "tree_leaves",
+        ".utils._pytree:": "tree_leaves tree_map_only",
         ".utils.data:DataLoader": "_iterator",
         ".utils.data._utils.signal_handling:": "_set_worker_signal_handlers",
         ".utils.data._utils.worker:": "_worker_info _worker_loop",

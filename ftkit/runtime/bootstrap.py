@@ -15,6 +15,7 @@ import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import cached_property
 
 import msgspec
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
@@ -35,6 +36,7 @@ from ftkit.keeper.processes import pid_space
 from ftkit.keeper.status_pipe import StatusWriter, TrainerStarted
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.experiment import own_experiment
+from ftkit.runtime.plan import kept_replicas
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
 from ftkit.runtime.state.trainings import Training
@@ -249,9 +251,15 @@ class Bootstrap:
 
         All replicas get the same number, so that they size epochs and schedules alike.
         """
-        return self._settings.planned_replicas if self._settings.planned_batch else self._job_size()
+        if self._settings.planned_batch:
+            return self._settings.planned_replicas
+        return max(self.job_size(), self._kept_replicas)
 
-    def _job_size(self) -> int:
+    @cached_property
+    def _kept_replicas(self) -> int:
+        return kept_replicas(self._settings, self.training)
+
+    def job_size(self) -> int:
         """Return the number of replicas that start together. Only the first call asks etcd."""
         if not self._planned_replicas:
             self._planned_replicas = size = self.keeper.ask_size(self._address or self.keeper.address())
@@ -284,7 +292,7 @@ class Bootstrap:
             return self.setup
         self._num_barriers += is_barrier
         run = self.training.run()
-        question = AskSetup(self._settings.group_rank, self._num_barriers, self._job_size(), run)
+        question = AskSetup(self._settings.group_rank, self._num_barriers, self.job_size(), run)
         if value is not None:
             question = msgspec.structs.replace(question, broadcast=next(self._broadcasts), value=value)
         began = time.monotonic()

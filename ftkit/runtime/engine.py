@@ -223,7 +223,7 @@ class Engine:
             progress=progress,
             timeline=self.timeline,
         )
-        self.step = TrainingStep(quorums)
+        self.step = TrainingStep(quorums, self.bootstrap.planned_replicas)
         opened.callback(self.step.stop)
         self.bootstrap.start()
         self.script = Script()
@@ -231,7 +231,7 @@ class Engine:
         self.watch = LoopWatch(self.script, self.step.passes, self.state.rewind)
         ownership = Ownership(settings, lambda: self.bootstrap.experiment)
         self.checkpoints = create_checkpointer(
-            quorums, self.state, self.watch, self.bootstrap.training, ownership
+            quorums, self.state, self.watch, self.bootstrap.training, ownership, lambda: self.plan.to_keep
         )
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
@@ -294,7 +294,7 @@ class Engine:
         features = self.step.quorums.features
         step = self.step
         num_ranks = self.settings.group_world_size
-        self.plan = StoredPlan(step.quorums)
+        self.plan = StoredPlan(step.quorums, step.passes.planned, self.bootstrap.job_size)
         features.add(self.copy_ahead, self.rehearsal, self.plan)
         self._batch_check = BatchCheck(
             step, self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
@@ -469,6 +469,7 @@ class Engine:
                 for model in self.state.models():
                     mark_untrained(model)
             raise
+        self.step.passes.planned.size_quorums()
         quorums.progress.open(welcome.progress_file, self.settings.group_rank)
         self._compilations.mark(quorums.progress, quorums.timer, self.opened)
         if self.checkpoints is not None and not self.settings.alone:
@@ -643,7 +644,7 @@ class Engine:
         """Return whether a replica that restarts without a state must exit, should the writer fail."""
         is_complete = self.script.exit is Exit.COMPLETED or self.loaders.data_has_ended()
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
-            return ended and is_complete and self.settings.min_replicas > 1
+            return ended and is_complete and self.step.rank.min_replicas > 1
         is_over = is_complete or (self.script.exit is Exit.STOPPED and not self.step.signalled)
         return self.writer.has_trained and (ended or (is_over and has_crashed()))
 

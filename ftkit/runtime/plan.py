@@ -7,7 +7,7 @@ plan of a checkpoint must therefore be known when the manager is created.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -15,11 +15,13 @@ from ftkit.checkpoint.limits import limited
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config.settings import Settings, is_set
 from ftkit.core.declaration import Declaration
+from ftkit.core.model import Quorum, Record
 from ftkit.errors import ConfigError, StorageError
 from ftkit.runtime.checkpoints.contents import PLAN
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.trainings import Training
+from ftkit.runtime.step.planned import PlannedBatch, read_takes_over
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +37,7 @@ _KEPT = (
     "%d. It trains the same model as before. To change the global batch instead, set planned_world_size"
 )
 _CHANGED = (
-    "the loaded state was trained with the batches of %d planned ranks, but planned_world_size is now %d. "
+    "the loaded state was trained with the batches of %d planned ranks, but the plan now has %d. "
     "The global batch and the length of an epoch change, so the job trains another model from here on"
 )
 _UNSETTLED = (
@@ -43,6 +45,12 @@ _UNSETTLED = (
     "Set planned_world_size={0} to train the same model on these machines, or planned_world_size={1} to "
     "change the global batch"
 )
+_OTHER_SIZE = (
+    "the loaded state was trained with the batches of {0} ranks, but this start has {1}, so the global batch "
+    "would change. Start {0} ranks{2}. To change the batch, pass --accept-changes (FTKIT_ACCEPT_CHANGES=1), "
+    "or set planned_batch=False to let it follow the replicas that are present"
+)
+_REPLICAS = "planned_replicas"
 
 
 def settings_with_plan(given: Mapping[str, object], declaration: Declaration | None) -> Settings:
@@ -70,6 +78,14 @@ def settings_with_plan(given: Mapping[str, object], declaration: Declaration | N
     return kept
 
 
+def kept_replicas(settings: Settings, training: Training) -> int:
+    """Return how many replicas of this size the checkpoint's plan has, if the user has set none, or 0."""
+    if settings.planned_batch is not None or settings.accept_changes:
+        return 0
+    replicas, rest = divmod(_stored_plan(settings, training), settings.group_world_size)
+    return 0 if rest else replicas
+
+
 def _stored_plan(settings: Settings, training: Training) -> int:
     """Return the plan of the checkpoint that the job will resume from, or 0.
 
@@ -88,26 +104,69 @@ def _stored_plan(settings: Settings, training: Training) -> int:
 class StoredPlan(Feature):
     """Stores the plan with the state, and compares it with that of a state that is loaded."""
 
-    def __init__(self, quorums: Quorums) -> None:
+    def __init__(self, quorums: Quorums, planned: PlannedBatch, num_started: Callable[[], int]) -> None:
         self._quorums = quorums
         self._settings = quorums.settings
+        self._planned = planned
+        self._num_started = num_started
         self._earlier = 0
+        self._has_told = False
+        self._has_equal_groups = True
+        self._is_fixed = bool(self._settings.planned_batch)
+        """Whether the state has a plan. The default one needs a commit by groups with equally many ranks."""
+
+    @property
+    def _own(self) -> int:
+        return self._planned.num_planned() * self._settings.group_world_size
+
+    @property
+    def to_keep(self) -> int:
+        """The plan that a start with fewer ranks tries to keep, or 0."""
+        return self._own if self._is_fixed and self._planned.is_on else 0
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Compare the sizes of the members."""
+        self._has_equal_groups = len({len(record.transports) for record in records.values()}) < 2
+
+    def on_update(self) -> None:
+        """Fix the default plan."""
+        self._is_fixed = self._has_equal_groups and not self._planned.shrinks
 
     def save_entries(self) -> Mapping[str, int]:
         """Return the plan, if the job has one."""
-        return {PLAN: self._settings.plan} if self._settings.planned_batch else {}
+        return {PLAN: self._own, _REPLICAS: self._planned.num_planned()} if self._is_fixed else {}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Refuse another plan unless the user has set it. The script may have used this one already."""
-        stored = int(entries.get(PLAN, 0))
-        if self._settings.planned_batch and stored not in (0, self._settings.plan):
+        if self._planned.shrinks or not (stored := int(entries.get(PLAN, 0))):
+            return
+        self._is_fixed = True
+        if self._planned.is_default:
+            self._check_default(stored, entries)
+        elif stored != self._own:
             if self._settings.planned_world_size is None:
-                raise ConfigError(_UNSETTLED.format(stored, self._settings.plan))
+                raise ConfigError(_UNSETTLED.format(stored, self._own))
             self._earlier = stored
+
+    def _check_default(self, stored: int, entries: Mapping[str, Any]) -> None:
+        """Refuse a start that cannot train the stored batch. One replica may change its number of ranks."""
+        started = self._num_started() * self._settings.group_world_size
+        takes_over = read_takes_over(entries) > 0
+        if stored == started or entries.get(_REPLICAS) == 1 == self._planned.num_planned():
+            return
+        if stored == self._own and takes_over:
+            if not (self._has_told or self._settings.group_rank):
+                logger.warning(_KEPT, stored, started)
+            self._has_told = True
+        elif self._settings.accept_changes:
+            self._earlier = stored
+        else:
+            other = f", or set planned_world_size={stored}" if takes_over else ""
+            raise ConfigError(_OTHER_SIZE.format(stored, started, other))
 
     def on_begin(self) -> None:
         """Let the job's first rank say that the plan has changed."""
         settings = self._settings
         if self._earlier and self._quorums.members()[0] == settings.replica_id and not settings.group_rank:
-            logger.warning(_CHANGED, self._earlier, settings.plan)
+            logger.warning(_CHANGED, self._earlier, self._own)
         self._earlier = 0

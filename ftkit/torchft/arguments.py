@@ -44,6 +44,7 @@ NOT_NEEDED = {
 }
 """The arguments that ftkit does not need, each with the reason."""
 
+_CHOOSE_A_PLAN = ("planned_batch", "planned_world_size")
 _HANG_GRACE_S = 24 * 3600.0
 """torchft kills no replica, so its programs may pause for any time and then rejoin."""
 
@@ -98,6 +99,8 @@ def translate(first: Sequence[object], given: dict[str, Any], *, is_switched: bo
         settings["max_replicas"] = settings.get("min_replicas")
         if settings["max_replicas"] is None:
             raise ConfigError("FIXED_WITH_SPARES needs min_replica_size, the number of replicas that train")
+    if not any(settings.get(name) is not None or is_set(name) for name in _CHOOSE_A_PLAN):
+        settings["planned_batch"] = False  # As in torchft, the batch shrinks.
     if lighthouse and not is_switched:
         raise ConfigError(f"lighthouse_addr: {LIGHTHOUSE}")
     if is_switched:  # As in torchft, the variable of a timeout overrides the argument.

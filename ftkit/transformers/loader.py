@@ -53,8 +53,10 @@ class EpochLoader(LoaderProxy):
             raise ConfigError(
                 f"planned_batch does not support {type(trainer).__name__}, which generates batches"
             )
+        planned = passes_of(manager).planned
+        if not generates(trainer):
+            planned.declare_parts()
         if {kind.__name__ for kind in type(trainer).__mro__} & _GATHER_FOR_LOSS:
-            planned = passes_of(manager).planned
             planned.refuse(f"{type(trainer).__name__}, whose loss uses the batches of other ranks,")
         if generates(trainer):
             self.batches = PromptBatches(manager, trainer, loader, processes)

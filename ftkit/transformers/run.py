@@ -182,8 +182,9 @@ class TrainCall:
         self._runtime.follow_scaler(trainer.accelerator.scaler)
         self._limits = StepLimits(manager, trainer)
         planned = passes_of(manager).planned
+        objects = self._runtime.objects().values()
         self._parts = TrainerParts(
-            trainer, optimizer, self._limits, self._runtime.objects().values(), shares_loss=planned.may_lack
+            trainer, optimizer, self._limits, objects, shares_loss=lambda: planned.takes_over
         )
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         state_of(manager).declare_schedulers(lambda: [trainer.lr_scheduler])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -65,11 +65,11 @@ class TrainerParts:
         limits: StepLimits,
         declared: Collection[object],
         *,
-        shares_loss: bool,
+        shares_loss: Callable[[], bool],
     ) -> None:
         """The objects in `declared` carry their own state, so nothing else of them is sent.
 
-        `shares_loss` means that each replica adds up the loss of the whole job.
+        `shares_loss` returns whether each replica adds up the loss of the whole job.
         """
         self._shares_loss = shares_loss
         self._declared = declared
@@ -104,7 +104,7 @@ class TrainerParts:
                 if _holds_only_tensors(value)
             },
             "adalora": self._scores(),
-            **({"loss": json.dumps(inside.save_loss(trainer))} if self._shares_loss else {}),
+            **({"loss": json.dumps(inside.save_loss(trainer))} if self._shares_loss() else {}),
             **self.counters(),
             **self.unfinished,
         }
@@ -157,7 +157,7 @@ class TrainerParts:
                 )
         self._load_scores(send_to_device(state["adalora"], device))
         self.unfinished = {"evaluation": state["evaluation"]} if "evaluation" in state else {}
-        if self._shares_loss and "loss" in state:
+        if self._shares_loss() and "loss" in state:
             inside.load_loss(trainer, json.loads(state["loss"]))
         else:
             inside.restart_loss(trainer)  # this process has not computed the earlier steps

@@ -78,7 +78,7 @@ def test_a_resume_on_other_machines_keeps_the_plan_and_says_so(tmp_path, caplog,
 def test_a_user_who_sets_another_plan_gets_it_with_one_warning(tmp_path, caplog):
     noisy(4, alone=True, planned_world_size=3, checkpoint_dir=tmp_path)
     assert noisy(alone=True, planned_world_size=2, checkpoint_dir=tmp_path)[1] == 4 + 6
-    assert caplog.text.count("3 planned ranks, but planned_world_size is now 2") == 1
+    assert caplog.text.count("3 planned ranks, but the plan now has 2") == 1
 
 
 def test_a_state_that_the_script_loads_does_not_change_its_plan_silently():

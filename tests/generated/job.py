@@ -224,8 +224,8 @@ class Job(_Processes):
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "SNAPSHOT_INTERVAL": 0.02}
         if world or spec.plan != "replicas":
             self._settings["PLANNED_WORLD_SIZE"] = world or spec.world
-        elif spec.planned_batch:
-            self._settings["PLANNED_BATCH"] = 1
+        elif not spec.has_default_plan:
+            self._settings["PLANNED_BATCH"] = int(spec.planned_batch)
         if spec.notices:
             self._settings["SIGTERM_NOTICE"] = EXIT_S + 1
         if spec.checks_gradients:

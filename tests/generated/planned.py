@@ -2,6 +2,7 @@
 
 The features with code of their own in an adapter are also paired with each front end. Each feature also
 runs with plans above the number of replicas, and those that a checkpoint concerns resume on another number.
+Every other script that needs no `planned_world_size` runs with default settings.
 The oracle of such a script is its own undisturbed run.
 """
 
@@ -97,7 +98,8 @@ def cover(wanted: list[Pair], seed: int) -> list[Spec]:
             whole = (spec.samples - uneven) // spec.world
             spec = replace(spec, replicas=3)
             spec = replace(spec, samples=whole * spec.world + uneven)
-        specs.append(timed(spec, dice))
+        is_default = spec.plan == "replicas" and len(specs) % 2 == 0
+        specs.append(timed(replace(spec, has_default_plan=is_default), dice))
     return specs
 
 

@@ -112,6 +112,8 @@ class Spec:
     stops_early: bool = False
     logger: str = "none"
     """The writer logs to a "file" or to a "tracker" of Accelerate, or it saves the "best" model."""
+    has_default_plan: bool = False
+    """Whether a script that follows the rules of `planned_batch` leaves that setting unset."""
     planned_batch: bool = False
     """Whether the job has that setting. The script then also has dropout, and augments its samples."""
     plan: str = "replicas"

@@ -92,7 +92,7 @@ class Job:
                 size=size * ranks,
                 index=index * ranks + rank,
                 kill=kill,
-                is_planned="PLANNED_BATCH" in settings,
+                is_planned=settings.get("PLANNED_BATCH") != 0,
             )
             for rank in range(ranks)
         ]
@@ -166,7 +166,7 @@ def run_ftkit(
     size, ranks = situation.replicas, situation.ranks
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
-    settings |= {"REHEARSE": 1}
+    settings |= {"REHEARSE": 1, "PLANNED_BATCH": 0}
 
     with Job(situation, folder) as job:
         start = partial(job.start_replica, settings)

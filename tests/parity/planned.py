@@ -25,9 +25,10 @@ OTHER_STEPS = {
 """The steps of the kill in those situations for which neither their own step nor the early one fits."""
 
 
-def _settings(situation: Situation, etcd: str) -> dict:
+def _settings(situation: Situation, etcd: str, *, is_default: bool = False) -> dict:
     settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
-    settings |= {"PLANNED_BATCH": 1, "EXPECTED_REPLICAS": situation.replicas, "DIGEST_EVERY": 2}
+    settings |= {"EXPECTED_REPLICAS": situation.replicas, "DIGEST_EVERY": 2}
+    settings |= {} if is_default else {"PLANNED_BATCH": 1}
     # The survivors pause until the victim is admitted, so they could not serve a copy before that.
     return settings | {"REHEARSE": 0, "COPY_AHEAD": 0}
 
@@ -42,31 +43,38 @@ def _commits(process: Process) -> list[int]:
     return [int(line) for line in process.read(".commits").split()]
 
 
-def run_undisturbed(situation: Situation, folder: Path, etcd: str) -> list[dict]:
+def run_undisturbed(situation: Situation, folder: Path, etcd: str, *, is_default: bool = False) -> list[dict]:
     """Return the result of each rank in a job that has all its replicas in every step."""
     with Job(situation, folder) as job:
         (folder / "back").touch()
-        ranks = _start_all(job, _settings(situation, etcd), None)
+        ranks = _start_all(job, _settings(situation, etcd, is_default=is_default), None)
         job.await_end(ranks, None)
         job.require({size for p in ranks for size in _commits(p)} == {len(ranks)}, "a replica was absent")
         return [json.loads(p.read(".json")) for p in ranks]
 
 
-def run_with_absence(situation: Situation, folder: Path, etcd: str) -> list[dict]:
-    """Return the result of each rank, after a kill, a step without the victim, and its return."""
-    settings = _settings(situation, etcd)
+def run_with_absence(
+    situation: Situation, folder: Path, etcd: str, *, is_default: bool = False, waits: bool = False
+) -> list[dict]:
+    """Return the result of each rank, after a kill, a step without the victim, and its return.
+
+    A job that `waits` must not commit any step without the victim.
+    """
+    settings = _settings(situation, etcd, is_default=is_default)
     step = EARLY_STEP if situation.step == Situation.step else situation.step
     kill = replace(situation, step=OTHER_STEPS.get(situation.name, step)).kill()
     with Job(situation, folder) as job:
         ranks = _start_all(job, settings, kill)
         size = len(ranks)
         lost = job.await_kill(ranks, kill)
-        job.wait(lambda: min(_commits(ranks[0]), default=size) < size, "a step without the victim", ranks)
-        if situation.rejoins:
+        if not waits:
+            job.wait(lambda: min(_commits(ranks[0]), default=size) < size, "a step without the victim", ranks)
+        if situation.rejoins or waits:
             ranks[lost:lost] = _restart(job, settings, lost // situation.ranks, ranks)
         (folder / "back").touch()
         job.await_end(ranks, kill)
         job.require(_commits(ranks[lost]) or not situation.rejoins, "the victim has not trained again")
+        job.require(not waits or set(_commits(ranks[0])) == {size}, "a step has lacked the victim")
         return [json.loads(p.read(".json")) for p in ranks]
 
 

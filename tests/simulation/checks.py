@@ -302,6 +302,9 @@ class Checks:
             raise Violation("I5", f"{trainer.name} committed onto a half-written state")
         if (quorum.id, quorum.members) in self.after_end and not self._repeats_last_step(trainer, quorum):
             raise Violation("I11", f"{trainer.name} commits {trainer.version} after the job has finished")
+        planned, size = self.job.default_plan, len(quorum.members)
+        if planned and (size > planned or (size < planned and self.job.needs_all(before.step))):
+            raise Violation("I25", f"{size} of {planned} planned replicas commit {trainer.version}")
         self.has_drifted = self.has_drifted or trainer.drifted
         if not trainer.drifted:  # A diverged member may differ until the next comparison.
             self._same_start(trainer, quorum, before, state)

@@ -44,6 +44,8 @@ class Job:
         """The incarnations whose ports refuse connections, whether or not their processes are alive."""
         self.only_hangs = False
         """Whether the only faults are hangs, slow phases and crashes, so that each delay has one culprit."""
+        self.default_plan, self.takes_over = 0, range(0)
+        """See `Schedule`."""
         self.max_retries = 1_000_000
         self.num_questions = 0
         self.victim = 0
@@ -72,6 +74,10 @@ class Job:
         self.checks = Checks(self)
         self.etcd.on_put = self.checks.put
         self._groups: dict[tuple[object, ...], Group] = {}
+
+    def needs_all(self, step: int) -> bool:
+        """Return whether the step that follows `step` committed ones needs all of the default plan."""
+        return step not in self.takes_over
 
     def add(self, name: str) -> Replica:
         """Start a new replica group."""

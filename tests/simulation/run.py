@@ -77,6 +77,10 @@ class Schedule:
     """What is wrong with a member or with some batches; see `wrong.py`."""
     planned_replicas: int = 0
     """The number of replicas whose batches each step trains on; see `planned.py`."""
+    default_plan: int = 0
+    """The number of replicas in the job's default plan, or 0 if the batch shrinks."""
+    takes_over: range = range(0)
+    """The steps in which such a job may lack a replica."""
     process_class: type[Process] = Process
     """The kind of script that the ranks run, unless another field selects one."""
     expect: str = ""
@@ -134,6 +138,7 @@ def run(
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.process_class, job.planned_replicas = schedule.process_class, schedule.planned_replicas
+    job.default_plan, job.takes_over = schedule.default_plan, schedule.takes_over
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
     if schedule.ailment:
         job.process_class, job.ailment, job.max_retries = WrongProcess, Ailment(schedule.ailment), MAX_RETRIES
@@ -283,9 +288,10 @@ def _all_is_well(job: Job, since: float) -> bool:
     if any(t is None or not t.alive or any(p.is_stuck for p in t.ranks) for t in trainers):
         return False
     at_work = [t for t in trainers if t is not None and t.quorum is not None]
-    room = job.policy.max_replicas or len(trainers)
+    room = job.policy.max_replicas or job.default_plan or len(trainers)
     if len(at_work) < min(room, len(trainers)):
-        return len(trainers) < job.policy.min_replicas
+        newest = max(t.ranks[0].version for t in trainers if t is not None)
+        return len(trainers) < max(job.policy.min_replicas, job.default_plan * job.needs_all(newest.step))
     if len({(t.quorum.id, t.quorum.members) for t in at_work if t.quorum is not None}) != 1:
         return False
     lived = job.checks.lived.get((at_work[0].quorum.id, at_work[0].quorum.members))  # type: ignore[union-attr]

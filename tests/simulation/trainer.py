@@ -498,6 +498,7 @@ class Process:
             self.boundary()
             return
         self._asked = True
+        self._size_quorums()
         want = self.rank.want(offered=self._offered, unreached=self._unreached())
         self.world.say(self.name, "wants a quorum at %s (%s)", want.version, want.failed)
         self.tell(want)
@@ -508,6 +509,12 @@ class Process:
             self.later(REPROBE_S, self._look_around, want.unreached)
         if want.version == BROKEN:
             self.later(HOPELESS_S, self._despair)
+
+    def _size_quorums(self) -> Rank:
+        """Apply the default plan to this rank's state, as the runtime does after each commit and heal."""
+        job = self.replica.job
+        self.rank.plan_for(job.default_plan, needs_all=job.needs_all(self.rank.version.step))
+        return self.rank
 
     def _unreached(self) -> tuple[str, ...]:
         """Return the members of the last quorum whose hosts do not respond, if its rendezvous failed."""
@@ -639,6 +646,7 @@ class Process:
     def _compute(self) -> None:
         if self.rank.loop.is_at_top:
             self.rank.loop.turns.begin_batch(lambda: True)
+        self._size_quorums()
         self.rank.begin()
         self.num_steps, self._is_in_step = self.num_steps + 1, True
         self._open = False
@@ -811,7 +819,7 @@ class Process:
             self.trainer.agree("again", self, [int(not self.rank.all_ask)], self._ask_again)
         elif self._is_done():
             self._finish()
-        elif self.rank.lacks_members and not self.rank.holds_result:
+        elif self._size_quorums().lacks_members and not self.rank.holds_result:
             self.fail("too few members are left")
             self.boundary()
         else:

@@ -255,6 +255,9 @@ class DataLoader:
                 "planned_batch does not work with ftkit.DataLoader; pass torch's DataLoader to "
                 "ftkit.prepare, or turn the setting off and keep the batch fixed with global_batch_size"
             )
+        if global_batch_size is not None:  # The present replicas share this batch.
+            planned = passes_of(manager).planned
+            planned.shrink()
         self._has_declared_ranks = group_world_size is not None
         if mesh is not None:
             group_rank = mesh.get_local_rank()

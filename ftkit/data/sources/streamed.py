@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
+from functools import cached_property
 from itertools import chain, islice
 from types import GeneratorType
 from typing import Any
@@ -25,7 +26,6 @@ from ftkit.data.sources.prefetch import WorkerInit
 from ftkit.data.sources.replay import Replay
 from ftkit.data.sources.streaming_libraries import library_of
 from ftkit.data.torch_inside import KEPT_ITERATOR, own_iterators
-from ftkit.errors import ConfigError
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.
@@ -208,20 +208,19 @@ class StreamedSource:
         self._now = {name: state for name, state in states.items() if name in GLOBAL}
         Randomness(self._owners()).set({name: states[name] for name in states.keys() - set(GLOBAL)})
 
+    @cached_property
+    def has_persistent_readers(self) -> bool:
+        """Whether persistent workers read an `IterableDataset`, which may count its passes in them."""
+        kept = (part for part in parts_of(self._loader) if getattr(part, "persistent_workers", False))
+        return any(isinstance(getattr(part, "dataset", None), IterableDataset) for part in kept)
+
     def start_afresh(self, epoch: int) -> None:
         """Make the next `open` give the stream a private copy of the global generators as they are now.
 
         The numbers of persistent workers would depend on the earlier epochs, so each epoch starts new ones.
-
-        Raises:
-            ConfigError: such workers read an `IterableDataset`, which may count its passes in them.
         """
         for part in parts_of(self._loader):
             if getattr(part, "persistent_workers", False):
-                if isinstance(getattr(part, "dataset", None), IterableDataset):
-                    raise ConfigError(
-                        "planned_batch cannot seed a stream's persistent workers; use ftkit.Lanes"
-                    )
                 setattr(part, KEPT_ITERATOR, None)
         self._is_seeded = True
         if epoch not in self._starts:

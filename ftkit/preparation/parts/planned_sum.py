@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.state.torch_inside import uncompiled
 
@@ -38,11 +37,11 @@ class PlannedSum:
         """Add the number of the running batch. This call waits neither for a peer nor for a GPU.
 
         Raises:
-            ConfigError: the job has a planned batch, and the call is outside of `ftkit.parts`.
+            ConfigError: the script has set a plan, and the call is outside of `ftkit.parts`.
         """
         planned = self._passes.planned
         if planned.may_lack and self._runtime.counts and not planned.in_part:
-            raise ConfigError(_OUTSIDE)
+            planned.object_to(_OUTSIDE)
         if not (planned.in_trial or self._passes.stands_in):
             is_tensor = isinstance(value, torch.Tensor)
             self._own = self._own + (torch.as_tensor(value).detach().double() if is_tensor else value)

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing
+from contextvars import ContextVar
 from functools import partial
 from itertools import compress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
+from weakref import WeakMethod
 
 import torch
 
@@ -25,6 +27,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
 from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.parts.watch import PartWatch, marks_of
+from ftkit.preparation.torch_inside import map_instances
 from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.seeds import restored, seed
@@ -41,6 +44,14 @@ _UNOPENED = (
 )
 _LEFT = "the script has left `ftkit.parts` early, through `break` or an exception"
 _END = object()
+
+Opener = Callable[[], AbstractContextManager[None]]
+_opener: ContextVar[WeakMethod[Opener] | None] = ContextVar("opener", default=None)
+
+
+def expect_parts(opener: Opener) -> None:
+    """Let `ftkit.parts` enter this method's context for a plain batch, which does not know its job."""
+    _opener.set(WeakMethod(opener))
 
 
 class _NoAttribute(ConfigError, AttributeError):
@@ -63,13 +74,38 @@ class Parts:
         self._move = move
         self._destination: tuple[torch.device, dict[str, Any]] | None = None
 
-    def _refuse(self, *_: object, **__: object) -> NoReturn:
-        raise ConfigError(_UNOPENED)
+    def _read(self) -> Any:
+        """Return the own batch to a script that uses this item as a batch, unless it has set a plan."""
+        self._passes.planned.object_to(_UNOPENED)
+        own = self._drawn.parts[-1]
+        if not own.is_moved:
+            own.batch = self._moved(own, own.loaded())
+            own.is_moved = True
+        return own.batch
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise _NoAttribute(_UNOPENED)
+    def __getattr__(self, name: str) -> Any:
+        if not (self._passes.planned.is_default and hasattr(self._drawn.parts[-1].loaded(), name)):
+            raise _NoAttribute(_UNOPENED)
+        return getattr(self._read(), name)
 
-    __getitem__ = __setitem__ = __iter__ = __len__ = __reduce__ = keys = _refuse
+    def __getitem__(self, key: Any) -> Any:
+        return self._read()[key]
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        self._read()[key] = value
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._read())
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def __reduce__(self) -> Any:
+        return copy.copy, (self._read(),)
+
+    def keys(self) -> Any:
+        """Return the keys of the own batch, for `**item`."""
+        return self._read().keys()
 
     def __copy__(self) -> Parts:
         """Allow a shallow copy. `deepcopy` and `torch.save` would read the batch, and call `__reduce__`."""
@@ -78,13 +114,14 @@ class Parts:
         return copied
 
     @classmethod
-    def __torch_function__(cls, *_: object, **__: object) -> NoReturn:
-        raise ConfigError(_UNOPENED)
+    def __torch_function__(cls, run: Any, _types: object, args: Any = (), kwargs: Any = None) -> Any:
+        args, kwargs = map_instances(Parts, Parts._read, (args, kwargs or {}))
+        return run(*args, **kwargs)
 
-    def to(self, device: torch.device, **options: Any) -> Parts:
+    def to(self, device: torch.device, *more: Any, **options: Any) -> Any:
         """Move each batch when it runs. Fabric and Accelerate call this method on each item of a loader."""
-        if self._move is None:
-            self._refuse()
+        if self._move is None or more:
+            return self._read().to(device, *more, **options)
         self._destination = device, options
         return self
 
@@ -114,7 +151,7 @@ class Parts:
             with restored(self._drawn.generators), ExitStack() as stack:
                 yield part, self._enter(part, stack)
             return
-        planned.seed.check_draws()
+        planned.seed.check_draws(planned.object_to if planned.is_default else None)
         with planned.own_collectives():
             for replica in self._passes.replicas:
                 replica.before_parts()
@@ -239,8 +276,7 @@ _advance: Callable[..., Any] = outside_compiler(next)
 def parts(batch: T) -> Iterator[T]:
     """Yield the batches that this rank must run forward and backward for one item of a prepared loader.
 
-    With `planned_world_size` or `planned_batch`, the ranks that are present train on the batches of all
-    planned ranks::
+    The ranks that are present then train on the batches of all planned ranks::
 
         for batch in loader:
             optimizer.zero_grad()
@@ -254,17 +290,23 @@ def parts(batch: T) -> Iterator[T]:
     batches do to the models' buffers and attributes, and to the objects in `state`. A script may loop over
     the same item again, for example once for each optimizer.
 
-    In a job's first step, a rank with only one batch runs that batch twice, and the first gradient is
-    dropped. Use `ftkit.PlannedSum` to add up numbers, because it leaves that trial out.
+    If the script sets a plan, a rank with only one batch runs that batch twice in the job's first step, and
+    the first gradient is dropped. Use `ftkit.PlannedSum` to add up numbers, because it leaves that trial out.
 
-    Without those settings, or during an evaluation, this function yields `batch` once.
+    With `planned_batch=False`, or during an evaluation, this function yields `batch` once.
 
     Raises:
         ConfigError: the body of the loop changes gradients other than through `backward()`, changes a
-            parameter, steps an optimizer, or runs a collective. Leaving the loop early fails the step.
+            parameter, steps an optimizer, or runs a collective. A job that has set no plan waits for absent
+            replicas instead. Leaving the loop early fails the step.
     """
     if not isinstance(batch, Parts):
-        yield batch
+        is_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
+        if is_training and (found := _opener.get()) and (opener := found()):
+            with opener():
+                yield batch
+        else:
+            yield batch
         return
     with closing(batch.open()) as running:
         while (part := _advance(running, _END)) is not _END:

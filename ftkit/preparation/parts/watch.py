@@ -99,9 +99,12 @@ class PartWatch:
                 return run(outputs, roots, *args, **kwargs)
         except RuntimeError as error:
             # In the first part, the same pass would fail in plain torch, whose message is right then.
-            if not self._is_first and "backward through the graph a second time" in str(error):
+            if self._is_first or "backward through the graph a second time" not in str(error):
+                raise
+            self._passes.planned.object_to(_SHARED_GRAPH)
+            if not kwargs.get("accumulate_grad"):  # The script needs the result.
                 raise ConfigError(_SHARED_GRAPH) from error
-            raise
+            return ()
         finally:
             self._gradients = self._mark_gradients()
 
@@ -120,11 +123,14 @@ class PartWatch:
             self._compare_gradients()
 
     def check(self) -> None:
-        """Raise a `ConfigError` if the part has changed a gradient or a parameter."""
+        """Object if the part has changed a gradient or a parameter."""
+        planned = self._passes.planned
         if self._has_changed:
-            raise ConfigError(_GRADIENTS)
+            planned.object_to(_GRADIENTS)
         # bitsandbytes casts a frozen bias in its first pass. A new watch checks the parts after the first.
         frozen = [marks for parameter, dtype, marks in self._frozen if parameter.dtype == dtype]
         for before in [self._weights, *frozen]:
             if not before.matches(marks_of(before.tensors, reads=self._is_thorough)):
-                raise ConfigError(_WEIGHTS)
+                if planned.lacks_replicas:  # A repeat of the step would begin with other weights.
+                    raise ConfigError(_WEIGHTS)
+                planned.object_to(_WEIGHTS)

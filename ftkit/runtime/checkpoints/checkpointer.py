@@ -62,7 +62,12 @@ _UNFINISHED = (
 
 
 def create_checkpointer(
-    quorums: Quorums, registry: StateRegistry, loop: LoopWatch, training: Training, ownership: Ownership
+    quorums: Quorums,
+    registry: StateRegistry,
+    loop: LoopWatch,
+    training: Training,
+    ownership: Ownership,
+    plan: Callable[[], int],
 ) -> Checkpointer | None:
     """Create the checkpointer, or return None if `checkpoint_dir` is not set.
 
@@ -81,7 +86,7 @@ def create_checkpointer(
     if settings.snapshot_dir is None and settings.snapshot_interval != defaults["snapshot_interval"]:
         raise ConfigError("snapshot_interval is set, but snapshot_dir is not, so no snapshot would be taken")
     return Checkpointer(
-        CheckpointStore(training.directory(url)), quorums, registry, loop, training, ownership
+        CheckpointStore(training.directory(url)), quorums, registry, loop, training, ownership, plan
     )
 
 
@@ -96,6 +101,7 @@ class Checkpointer(Feature):
         loop: LoopWatch,
         training: Training,
         ownership: Ownership,
+        plan: Callable[[], int],
     ) -> None:
         settings = self._settings = quorums.settings
         self._quorums = quorums
@@ -116,7 +122,7 @@ class Checkpointer(Feature):
         self.schedule = SaveSchedule(
             settings.checkpoint_every, settings.checkpoint_interval, time.monotonic()
         )
-        self.contents = Contents(registry, settings, loop, ownership)
+        self.contents = Contents(registry, settings, loop, ownership, plan)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         parts = (directory, quorums, self.contents, self._saver)
         self.snapshots = Snapshots(*parts, self.schedule, self._stalling) if settings.snapshot_dir else None
@@ -257,7 +263,7 @@ class Checkpointer(Feature):
             or has_no_state(plan.version, self._claim.token)
             or may_be_outdated(quorum, plan.version)
         )
-        self._saves = len(quorum.members) < self._settings.min_replicas and quorum.finished_at is None
+        self._saves = len(quorum.members) < self._rank.min_replicas and quorum.finished_at is None
         self._met_unsaved = bool(unsaved)
         self._keep_claim()
 

@@ -8,7 +8,7 @@ that state.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, Protocol
 
@@ -110,12 +110,18 @@ class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
     def __init__(
-        self, registry: StateRegistry, settings: Settings, loop: LoopWatch, ownership: Ownership
+        self,
+        registry: StateRegistry,
+        settings: Settings,
+        loop: LoopWatch,
+        ownership: Ownership,
+        plan: Callable[[], int],
     ) -> None:
         self.ownership = ownership
         self._registry = registry
         self._job = settings.job
-        self._plan = settings.plan
+        self._plan = plan
+        """Returns the number of planned ranks that a later start must keep, or 0."""
         self.local: LocalTraining | None = None
         self.own: OwnState | None = None
         self.loop = loop
@@ -241,7 +247,7 @@ class Contents:
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,
             PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
-            **({PLAN: self._plan} if self._plan else {}),
+            **({PLAN: self._plan()} if self._plan() else {}),
             **({ADAPTERS: self._adapters} if self._adapters else {}),
         }
 

@@ -275,6 +275,7 @@ class StepDriver:
 
     def train_locally(self, allocator: object) -> None:
         """Leave the steps to LocalSGD or DiLoCo, whose `allocator` assigns the samples."""
+        self._step.passes.planned.shrink()
         if self._step.passes.planned.is_on:
             raise ConfigError(
                 "planned_batch does not work with DiLoCo or LocalSGD, whose replicas step apart"

@@ -345,7 +345,9 @@ class Meter(Feature):
             for member in sorted(before.keys() - detector.named.keys()):
                 self._announce("straggler_recovered", member, before[member], "is no longer a straggler")
         present = len(quorum.members)
-        drained = self._policy.add(window, present - self._settings.min_replicas, self._planned_load(present))
+        drained = self._policy.add(
+            window, present - self._quorums.rank.min_replicas, self._planned_load(present)
+        )
         for member in drained:
             found = detector.measure(member, drained)
             self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is {}")
@@ -354,9 +356,9 @@ class Meter(Feature):
 
     def _planned_load(self, present: int) -> PlannedLoad | None:
         """Describe a job with a planned batch. A replica can wait as a spare only while the plan is full."""
-        if not self._settings.planned_batch:
+        if not self._passes.planned.is_on:
             return None
-        planned = self._settings.planned_replicas
+        planned = self._passes.planned.num_planned()
         launched = self._settings.expected_replicas or 0
         return PlannedLoad(planned, present, waiting=max(0, launched - planned) if present == planned else 0)
 

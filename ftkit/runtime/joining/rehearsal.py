@@ -71,9 +71,10 @@ class Rehearsal(Feature):
         ):
             return
         others = [name for name in copy.members if name != settings.replica_id]
-        if len(others) < settings.min_replicas or min(copy.version) <= 0:
+        if len(others) < quorums.rank.min_replicas or min(copy.version) <= 0:
             return
-        others = others[: (settings.max_replicas or len(others) + 1) - 1]  # A spare will replace a member.
+        most = settings.max_replicas or quorums.rank.planned_replicas or len(others) + 1
+        others = others[: most - 1]  # A spare will replace a member.
         if not others:
             return
         # This replica comes last, so that the script never takes it for the one that logs and saves.

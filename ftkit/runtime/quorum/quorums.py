@@ -25,6 +25,7 @@ from ftkit.core.role import RoleEvent
 from ftkit.core.status import GroupStatus
 from ftkit.errors import (
     Aborted,
+    ConfigError,
     GroupError,
     HealError,
     JobMismatch,
@@ -66,6 +67,13 @@ REACH_S = 1.0
 
 REPROBE_S = 5.0
 """The seconds between two connection tests of unreachable hosts, while this rank waits for a quorum."""
+
+_BEYOND_PLAN = (
+    "the job is planned for {0} replica(s), which are all present, so this one would never train. Start "
+    "all replicas with expected_replicas (FTKIT_EXPECTED_REPLICAS) set to their number. To keep spares, set "
+    "max_replicas={0} on all of them, and to let the batch follow the replicas that are present, set "
+    "planned_batch=False"
+)
 
 
 class Quorums:
@@ -372,6 +380,7 @@ class Quorums:
         asked: float | None = None
         unreached: tuple[str, ...] = ()
         version = rank.version
+        planned_for_at = begun
         while True:
             offer, offered = mailbox.take_offer()
             if offer is not None and self._take(offer, follows=False):
@@ -410,6 +419,11 @@ class Quorums:
                 reported = now
                 logger.warning("still waiting after %.0f s: %s", now - begun, mailbox.waiting)
             mailbox.wait(lambda: mailbox.offer or mailbox.fatal or rank.leaving, min(LOOK_AROUND_S, left))
+            if mailbox.waiting != ev.BEYOND_PLAN:
+                planned_for_at = time.monotonic()
+            # This replica may replace a dead one, whose lease has yet to expire.
+            elif mailbox.fatal or now - planned_for_at > self.settings.lease_ttl + LOOK_AROUND_S:
+                raise ConfigError(_BEYOND_PLAN.format(rank.planned_replicas))
             mailbox.check()
 
     def _want(self, offered: int) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ because torch, Python and NumPy would draw related numbers from a common one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -104,6 +104,11 @@ class JobSeed:
         self._variants = {at: first.index(one) for at, one in enumerate(first[:sharing]) if one != first[0]}
         self._differs = self._own in self._names.values() or any(one[0] != first[0] for one in proposals)
 
+    @property
+    def differs(self) -> bool:
+        """Whether the script has given any two ranks different seeds."""
+        return self._differs or self._is_per_rank
+
     def variant(self, sharing: int) -> str:
         """Return the ending that tells this rank's keys from those of the other ranks with its batch."""
         found = self._variants.get(self._group_rank % sharing)
@@ -116,14 +121,14 @@ class JobSeed:
         if is_common and self._differs and not self._has_warned:
             self._after_draw = generators, [one.hash(0) for one in generators.values()]
 
-    def check_draws(self) -> None:
-        """Warn if the script has drawn numbers since `begin_step` that differ between the ranks of DDP."""
+    def check_draws(self, object_to: Callable[[str], None] | None = None) -> None:
+        """Report it if the script has drawn numbers since `begin_step` that differ between DDP's ranks."""
         if self._after_draw is not None:
             generators, hashes = self._after_draw
             self._after_draw = None
             if hashes != [one.hash(0) for one in generators.values()]:
                 self._has_warned = True
-                logger.warning(_EQUAL_DRAWS)
+                (object_to or logger.warning)(_EQUAL_DRAWS)
 
     def settle(self) -> None:
         """Keep the seed for the rest of the job."""

@@ -7,8 +7,10 @@ first step, and not in its first fault.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
+from typing import Any
 
 from ftkit.config import Settings
 from ftkit.core.goodput import Loads
@@ -29,21 +31,31 @@ SKIPS_BACKWARD = (
     "a rank has sent no gradients where its peers have, probably because a part has skipped backward(). The "
     "step is repeated, and the job averages after the loop over the parts from now on"
 )
+TAKES_OVER = "takes_over"
+"""The entry of the state that is positive if the job can train without a planned replica."""
+
+
+def read_takes_over(entries: Mapping[str, Any]) -> int:
+    """Return the entry `TAKES_OVER`. A state without it has a seed only if its user had set a plan."""
+    return int(entries.get(TAKES_OVER, "seed" in entries))
 
 
 class PlannedBatch(Feature):
     """One process's record of its parts, which `Passes` keeps up to date."""
 
     in_local_training = False
+    is_default = False
+    """Whether the user has left the plan to ftkit; see `DefaultPlan`."""
 
-    def __init__(self, settings: Settings | None = None) -> None:
-        self.is_on = settings is not None and settings.planned_batch
-        self.shrinks = not self.is_on
+    def __init__(self, settings: Settings | None = None, num_planned: Callable[[], int] = lambda: 1) -> None:
+        self.num_planned = num_planned
+        """Returns the planned number of replicas."""
+        self.shrinks = settings is None or not settings.planned_batch
         """Whether the job trains on a smaller batch while a replica is absent."""
         self.may_lack = (
-            settings is not None and self.is_on and settings.min_replicas < settings.planned_replicas
+            settings is not None and not self.shrinks and settings.min_replicas < settings.planned_replicas
         )
-        """Whether the setting is on, and a step may lack one of the planned replicas."""
+        """Whether the batch is planned, and a step may lack one of the planned replicas."""
         self.in_part = False
         """Whether a part is running in such a job."""
         self.in_trial = False
@@ -66,13 +78,56 @@ class PlannedBatch(Feature):
         That is slower, but a rank may then skip any backward pass.
         """
         self.seed = JobSeed(0 if settings is None else settings.group_rank)
-        if self.is_on:  # A part's seed must reach all of its random numbers.
+        if not self.shrinks:  # A part's seed must reach all of its random numbers.
             forbid_private_generators()
+
+    @cached_property
+    def is_on(self) -> bool:
+        """Whether the loaders deal the planned ranks' batches, each with its own random numbers."""
+        return not self.shrinks
+
+    @property
+    def takes_over(self) -> bool:
+        """Whether the members have agreed to train without an absent replica. `may_lack` follows it."""
+        return self.may_lack
+
+    @property
+    def may_take_over(self) -> bool:
+        """Whether the settings let a step lack a planned replica."""
+        return self.may_lack
+
+    @property
+    def lacks_replicas(self) -> bool:
+        """Whether the rules apply as in an absence, which they always do if the user has set the plan."""
+        return True
+
+    def size_quorums(self) -> None:
+        """Tell the protocol what the settings do not say about the size of a quorum."""
+
+    def shrink(self) -> None:
+        """Drop a plan that the user has not set."""
+
+    def declare_parts(self) -> None:
+        """Record before the first step that a framework's adapter runs all passes as parts."""
+
+    def note_parts(self) -> None:
+        """Record that the script has opened a batch with `ftkit.parts`."""
+
+    def before_draw(self) -> None:
+        """Bring `may_lack` up to date."""
+
+    def object_to(self, why: str, *, is_common: bool = False) -> None:
+        """Refuse what no replica could take over. `is_common` means that all ranks meet it in this draw."""
+        raise ConfigError(why)
+
+    def save_entries(self) -> Mapping[str, int]:
+        """Return whether the job takes over, for a later start that does not set the plan."""
+        return {TAKES_OVER: int(self.may_lack)} if self.is_on else {}
 
     @property
     def needs_trial(self) -> bool:
         """Whether a rank with only one part must try out an absence now."""
-        return self.may_lack and not (self.seed.is_settled or self._skips_trial)
+        return self.may_lack and not (self.is_default or self.seed.is_settled or self._skips_trial)
 
     def begin_step(self) -> None:
         """Reset the record for a new step."""
@@ -89,7 +144,7 @@ class PlannedBatch(Feature):
 
     def opening_ballot(self) -> Poll | None:
         """Return whether this rank knows of a skipped backward pass."""
-        return Poll([int(self._has_seen_skip)], self._read_opening) if self.may_lack else None
+        return Poll([int(self._has_seen_skip)], self._read_opening) if self.may_take_over else None
 
     def _read_opening(self, reduced: Sequence[int]) -> None:
         self.averages_late = bool(reduced[0])
@@ -97,7 +152,7 @@ class PlannedBatch(Feature):
 
     def begin_body(self, number: int) -> None:
         """Seed the code that precedes the loader in the body of `manager.steps`, such as an evaluation."""
-        if self.may_lack:
+        if self.takes_over:
             self.seed.begin_body(number)
 
     def show_trial(self) -> None:
@@ -111,8 +166,8 @@ class PlannedBatch(Feature):
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""
-        if self.may_lack:
-            raise ConfigError(
+        if self.may_take_over:
+            self.object_to(
                 f"planned_batch does not support {what} in a job that may lack a replica; turn the setting "
                 "off, or set min_replicas to the planned number (docs/planned-batch.md)"
             )
@@ -120,7 +175,7 @@ class PlannedBatch(Feature):
     def refuse_in_part(self, what: str) -> None:
         """Refuse a call that all ranks must make equally often. ftkit's own calls are in a backward pass."""
         if self.in_part and backward_id() == OUTSIDE:
-            raise ConfigError(
+            self.object_to(
                 f"with planned_batch, {what} cannot run within a batch's forward and backward pass, because "
                 "the ranks run different numbers of passes while a replica is absent. To add up a number "
                 "over all batches, such as their tokens, use ftkit.PlannedSum (docs/planned-batch.md)"
@@ -139,5 +194,5 @@ class PlannedBatch(Feature):
     def check_step(self, *, is_first: bool) -> None:
         """Refuse a step whose gradients do not come from parts. `is_first` means the job's first step."""
         if self.has_stray_pass or (is_first and self.fraction is None):
-            raise ConfigError(USE_PARTS)
+            self.object_to(USE_PARTS)
         self._skips_trial |= self.has_summed_trial

@@ -35,6 +35,7 @@ from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
+from ftkit.runtime.step.default_plan import DefaultPlan
 from ftkit.runtime.step.drops import Drops
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.planned import PlannedBatch
@@ -54,7 +55,7 @@ class TrainingStep:
     they apply the update (commit), or they repeat the step.
     """
 
-    def __init__(self, quorums: Quorums) -> None:
+    def __init__(self, quorums: Quorums, num_planned: Callable[[], int]) -> None:
         self.quorums = quorums
         self.rank = quorums.rank
         self._mailbox = quorums.mailbox
@@ -75,7 +76,12 @@ class TrainingStep:
         self.shardings_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
-        self.passes = Passes(self._timer, self.rank.loop.turns, PlannedBatch(quorums.settings))
+        planned = (
+            DefaultPlan(quorums, num_planned, lambda error: self.report_error(error, at_once=True))
+            if quorums.settings.planned_batch is None
+            else PlannedBatch(quorums.settings, num_planned)
+        )
+        self.passes = Passes(self._timer, self.rank.loop.turns, planned)
         self.drops = Drops(self.passes)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
@@ -639,10 +645,8 @@ class TrainingStep:
 
     def count_batches(self) -> None:
         """Add one batch per replica to `batches_committed`, after a committed step."""
-        is_planned = self.passes.planned.is_on
-        self.batches_committed += (
-            self.quorums.settings.planned_replicas if is_planned else self.num_replicas()
-        )
+        planned = self.passes.planned
+        self.batches_committed += planned.num_planned() if planned.is_on else self.num_replicas()
 
     @property
     def current_step(self) -> int:

@@ -39,7 +39,7 @@ class WithFtkit(Trainer):
     def wrap(self) -> None:
         """Create the manager, and wrap the model, the optimizer and the dataset."""
         work = self.work
-        self.manager = ftkit.Manager(**self.flags.manager_options)
+        self.manager = ftkit.Manager(planned_batch=False, **self.flags.manager_options)
         if work.mesh is not None:
             ftkit.replicate(self.manager, work.model)
         elif self.flags.shards > 1:
