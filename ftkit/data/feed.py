@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
@@ -14,8 +13,9 @@ from ftkit.loop.source import UNTRAINED
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.runtime.checks.gradient_check import DrawnBatches
 from ftkit.runtime.feature import Feature, Numbers, Poll
+from ftkit.telemetry.audible import ResultLogger
 
-logger = logging.getLogger(__name__)
+logger = ResultLogger(__name__)
 
 
 class Feed(Feature, DrawnBatches):

@@ -13,6 +13,7 @@ import functools
 import linecache
 import re
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -103,11 +104,16 @@ def is_in_optimizer() -> bool:
     return any(_module(frame) == "torch.optim.optimizer" for frame, _ in traceback.walk_stack(None))
 
 
+_parsing = threading.Lock()
+"""Python 3.11 raises SystemError if two threads build syntax trees at once."""
+
+
 @functools.lru_cache
 def syntax_of(file: str) -> ast.Module:
     """Return the syntax tree of a source file, which is empty if the file cannot be read."""
     try:
-        return ast.parse("".join(linecache.getlines(file)))
+        with _parsing:
+            return ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):  # It has been edited since.
         return ast.Module([], [])
 
