@@ -109,6 +109,7 @@ class Replica:
         self._manager = manager
         self._modules = modules
         self._runtime = wrapper_interface(manager)
+        self._listeners: list[Callable[[object, object], None]] = []
         self._passes = passes_of(manager)
         self._divergence = state_of(manager).divergence
         self._options = options
@@ -332,6 +333,15 @@ class Replica:
         self._hooks.append(module.register_forward_pre_hook(before, prepend=True))
         self._hooks.append(module.register_forward_hook(after))
 
+    @contextmanager
+    def observed(self, listener: Callable[[object, object], None]) -> Iterator[None]:
+        """Give `listener` the positional inputs and the output of each forward pass within the block."""
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
+
     def forward_hooks(self) -> tuple[ModuleHook, ModuleHook]:
         """Return the hooks of `watch`, for a wrapper that calls them before and after its forward pass."""
         self._passes.watch()
@@ -374,7 +384,9 @@ class Replica:
                 self.buffers.back_up()
                 self.buffers.set_due(False)  # DDP does not broadcast after a pass without gradients either
 
-        def follow(module: nn.Module, _: object, output: object) -> None:
+        def follow(module: nn.Module, inputs: object, output: object) -> None:
+            for listener in self._listeners:
+                listener(inputs, output)
             if not torch.is_grad_enabled() or self._in_schedule or self._is_removed:
                 return
             if self._redirected_in != self._passes.step:

@@ -2,7 +2,7 @@
 
 import copy
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
@@ -125,3 +125,26 @@ def test_replicas_beyond_the_plan_are_spares_and_fewer_are_not_missed():
 def test_a_plan_that_contradicts_another_setting_is_refused(settings, words):
     with pytest.raises(ConfigError, match=words):
         Settings.resolve({}, planned_world_size=4, **settings)
+
+
+@pytest.mark.parametrize("form", ["reuses the last", "keeps each", "makes new"])
+def test_a_later_loop_must_not_pass_a_model_the_output_for_another_batch(form):
+    nets = nn.Linear(3, 3).double(), network()
+    optimizers = [torch.optim.SGD(net.parameters(), 0.1) for net in nets]
+    with ftkit.Manager(alone=True, planned_world_size=2, handle_sigterm=False) as manager:
+        maker, critic, for_maker, for_critic, loader = ftkit.prepare(
+            manager, *nets, *optimizers, DataLoader(ROWS, 4)
+        )
+        is_wrong = form == "reuses the last"
+        with pytest.raises(ConfigError, match="for another batch") if is_wrong else nullcontext():
+            for item in loader:
+                fakes = [maker(real) for real in ftkit.parts(item)] if form == "keeps each" else []
+                for real in ftkit.parts(item):
+                    fake = maker(real)
+                    critic(fake).mean().backward()
+                for_maker.step()
+                for at, real in enumerate(ftkit.parts(item)):
+                    own = fakes[at] if fakes else fake if is_wrong else maker(real)
+                    critic(own.detach()).mean().backward()
+                for_critic.step()
+        assert manager.current_step() == (1 if is_wrong else 12)

@@ -25,6 +25,7 @@ from ftkit.algorithms.torch_inside import muted, outside_compiler
 from ftkit.data.drawn import Drawn, LoadedPart
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
+from ftkit.preparation.parts.origins import Origins
 from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.parts.watch import PartWatch, marks_of
 from ftkit.preparation.torch_inside import map_instances
@@ -72,6 +73,7 @@ class Parts:
         self._drawn = drawn
         self._traces = traces
         self._move = move
+        self._origins = Origins(self._passes.planned.object_to)
         self._destination: tuple[torch.device, dict[str, Any]] | None = None
 
     def _read(self) -> Any:
@@ -176,6 +178,7 @@ class Parts:
         begin_watch = partial(PartWatch, watched, self._passes, is_thorough=drawn.is_thorough)
         watch = begin_watch()
         num_backwards = []
+        self._origins.begin_loop()
         for part in drawn.parts:
             before = self._passes.num_begun
             is_first = part is drawn.parts[0]
@@ -183,6 +186,9 @@ class Parts:
             with ExitStack() as stack:
                 batch = self._enter(part, stack)
                 stack.enter_context(undoing.part(is_own=is_own, counts=part.counts))
+                if len(drawn.parts) > 1 and not drawn.parts[0].is_trial:  # A trial has the own batch.
+                    for replica in self._passes.replicas:
+                        stack.enter_context(replica.observed(partial(self._origins.note_pass, part.slot)))
                 if not part.counts:
                     _mute(parameters, stack)
                 with watch.running(mutes=part.is_trial, is_first=is_first):
