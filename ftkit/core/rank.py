@@ -113,6 +113,7 @@ class Rank:
         """The fewest members with which this rank commits a step."""
         self.planned_replicas = 0
         """The size of the default plan, or 0 if the job has none."""
+        self._asks_for_all = False
         self._max_retries = max_retries
         self._init_sync = init_sync
         self._patience_s = patience_s
@@ -478,8 +479,12 @@ class Rank:
         has_changed = self._failures > 0 and [s[:2] for s in before] != [s[:2] for s in entries]
         return self.has_waited or has_changed or len(self.quorum.versions) > 1
 
-    def plan_for(self, replicas: int, *, needs_all: bool) -> None:
-        """Set the size of the default plan, and whether a step needs all of its replicas (I25)."""
+    def plan_for(self, replicas: int, *, needs_all: bool, may_resume: bool = False) -> None:
+        """Set the size of the default plan, and whether a step needs all of its replicas (I25).
+
+        A rank that `may_resume` accepts a smaller quorum, in which it loads a state that may need fewer.
+        """
+        self._asks_for_all = needs_all and replicas > 0 and not may_resume
         self.planned_replicas = replicas
         self.min_replicas = max(self._set_minimum, replicas * needs_all)
 
@@ -499,7 +504,7 @@ class Rank:
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
             planned_replicas=self.planned_replicas,
-            needs_all=0 < self.planned_replicas <= self.min_replicas,
+            needs_all=self._asks_for_all,
             defers=self._defers and self.loop.is_at_top,
             unreached=unreached,
             trains_since=self.trains_since,

@@ -36,8 +36,8 @@ from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.shares import filler_at
 from ftkit.data.sources.indexed import IndexedEpoch, batch_size_of
 from ftkit.data.sources.sharding import has_indices
-from ftkit.data.sources.streamed import StreamedEpoch
-from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.data.sources.streamed import StreamedEpoch, StreamedSource
+from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.migrations import BATCHES
 from ftkit.runtime.activity.timer import Use
 
@@ -344,6 +344,9 @@ class Batches(LoaderProxy):
 
     def _limited(self, start: Place) -> Place:
         """Return the place of a draw with its loop's limit. A loop that begins within a pass ends there."""
+        is_own_loop = self._restarts and not loops_of(self._manager).script.is_in_epoch
+        if is_own_loop and isinstance(self._epochs.source, StreamedSource):
+            return start  # The stream may be endless in spite of its length, and the script may rely on that.
         offset = start.within.position if start.lag and not start.index else 0
         end = start.epoch + 1, offset
         return self._feed.limited(start, partial(length_of, self), end, is_late=offset > 0)

@@ -243,7 +243,9 @@ class Planner(Unplanned):
             LoadedPart(batch, part.slot, self._batch_key(*part.seed) + variant, not part.weight)
             for part, batch in zip(own, batches, strict=True)
         )
-        if planned.needs_trial and not extra:
+        if not planned.may_lack:  # A quorum that has extra parts then commits nothing.
+            extra = []
+        elif planned.needs_trial and not extra:
             extra.append(replace(first, batch=deep_copy_of(first.batch), is_trial=True, reached={}))
         common = self._seed.key(self.name, *own[0].seed[:2], "step")
         if planned.is_default and not (planned.may_lack or self._seed.differs):

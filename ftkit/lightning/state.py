@@ -133,10 +133,12 @@ class SharedState:
         epochs = self._replaced.get("loops", place["loops"])["epoch_progress"]["current"]
         has_head = epochs["processed"] == trainer.current_epoch
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
+        own = strategy.own_schedulers()
         state = {
             "model": module.state_dict(),
             "optimizers": [[type(o.optimizer).__name__, o.state_dict()] for o in strategy.states],
             "schedulers": [[type(s).__name__, s.state_dict()] for s in schedulers],
+            **({"own_schedulers": {name: s.state_dict() for name, s in own.items()}} if own else {}),
             "precision": strategy.precision_plugin.state_dict(),
             **place,
             "hooks": {} if strategy.shards else _save_hooks(trainer),
@@ -306,6 +308,9 @@ class SharedState:
         for config, (kind, saved) in zip(strategy.lr_scheduler_configs, state["schedulers"], strict=False):
             if type(config.scheduler).__name__ == kind:
                 config.scheduler.load_state_dict(saved)
+        for name, scheduler in strategy.own_schedulers().items():
+            if name in state.get("own_schedulers", ()):
+                scheduler.load_state_dict(state["own_schedulers"][name])
         if final:
             trainer.accumulate_grad_batches = state["accumulate_grad_batches"]
             trainer.should_stop = state["should_stop"]

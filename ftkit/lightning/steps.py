@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
@@ -348,8 +349,16 @@ class Steps(CommonStrategy):
 
     def _updated_parts(self) -> list[Any]:
         """Return the objects that must be restored to undo a batch."""
-        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        return [self.lightning_module, *self.optimizers, *schedulers, self.precision_plugin]
+        return [self.lightning_module, *self.optimizers, *self._schedulers(), self.precision_plugin]
+
+    def own_schedulers(self) -> dict[str, LRScheduler]:
+        """Return the schedulers that the module keeps in its attributes and steps itself, by their names."""
+        known = [config.scheduler for config in self.lr_scheduler_configs]
+        found = vars(self.lightning_module).items()
+        return {name: one for name, one in found if isinstance(one, LRScheduler) and one not in known}
+
+    def _schedulers(self) -> list[Any]:
+        return [*(config.scheduler for config in self.lr_scheduler_configs), *self.own_schedulers().values()]
 
     def _drop(self, optimizer: Any) -> None:
         """Give up on a manual optimizer step that has failed.
@@ -363,8 +372,7 @@ class Steps(CommonStrategy):
             ),
             type(optimizer).__name__,
         )
-        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        self._failed += [_save_schedule(s) for s in schedulers if s.optimizer is optimizer]
+        self._failed += [_save_schedule(s) for s in self._schedulers() if s.optimizer is optimizer]
         count_updates(self.lightning_module.trainer, begun=-1, ended=-1)  # Lightning is about to add one
 
 

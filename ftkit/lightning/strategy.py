@@ -125,9 +125,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
         manager.register_state(declared)
-        state_of(manager).declare_schedulers(
-            lambda: [config.scheduler for config in self.lr_scheduler_configs], self._shared.will_load_again
-        )
+        state_of(manager).declare_schedulers(self._schedulers, self._shared.will_load_again)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         loops_of(manager).declare_trainer()
         self.iterations = loops_of(manager).iterations

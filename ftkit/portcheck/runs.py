@@ -38,6 +38,7 @@ from ftkit.portcheck.records import CHECKPOINTS, PLAN, STOP, PortRun, RunKind, R
 Result: TypeAlias = tuple[PortRun, list[Finding]]
 
 LOG = "output.log"
+_WAITS = "an absence, because this job waits for an absent replica (docs/planned-batch.md#the-default-plan)"
 _NO_CHECKPOINT = "the previous run has left no checkpoint"
 _VARIABLES = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
@@ -139,7 +140,8 @@ class PortCheck:
                 PortRun(plan=replace(plan, kind=RunKind.LOSS)),
                 [Finding(Gravity.INCONCLUSIVE, _NO_CHECKPOINT)],
             )
-        if waits:  # The job commits no step without a replica.
+        if waits:
+            yield PortRun(plan=replace(plan, kind=RunKind.ABSENCE)), [Finding(Gravity.NOT_COMPARED, _WAITS)]
             return
         # Fewer replicas may need more steps for the same data.
         plan = replace(plan, kind=RunKind.ABSENCE, limit=plan.limit * (1 + base.has_ended))

@@ -54,7 +54,7 @@ class Attention(nn.Module):
     is_divided = False
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        seen = torch.cat(collective.all_gather(x)) if self.is_divided else x
+        seen = torch.cat(collective.all_gather(x, torch.distributed.group.WORLD)) if self.is_divided else x
         return x + (x @ seen.T).softmax(-1) @ seen
 
 

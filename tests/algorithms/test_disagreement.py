@@ -120,7 +120,7 @@ def test_a_replica_that_drops_every_batch_exits(replicas: Replicas, caplog, num_
     error, steps = replicas(2, run, min_replicas=1, expected_replicas=2, max_retries=2)
     assert ("out of memory" if reports else "no backward pass") in error
     assert ("reports OutOfMemoryError: out of memory" in caplog.text) == reports
-    assert steps == 2 * num_batches - 1
+    assert steps == num_batches  # Each epoch keeps the length that it has for two replicas.
 
 
 def test_a_short_loop_of_errors_does_not_finish_the_job(replicas: Replicas) -> None:

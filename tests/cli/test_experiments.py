@@ -57,7 +57,7 @@ import time, torch, ftkit, recipe
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), recipe.RATE)
 schedule = torch.optim.lr_scheduler.ConstantLR(optimizer, 0.5, 10**6)
-with ftkit.Manager(checkpoint_every=5 if recipe.SAVES else 0) as manager:
+with ftkit.Manager(planned_batch=False, checkpoint_every=5 if recipe.SAVES else 0) as manager:
     model, optimizer, schedule = ftkit.prepare(manager, model, optimizer, schedule)
     for step in manager.steps(10**6):
         optimizer.zero_grad()

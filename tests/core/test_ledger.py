@@ -20,13 +20,18 @@ STEPS = st.lists(
 )
 
 
+def limited(place, planned):
+    """Let only the number of draws end the loop."""
+    return place.limited(planned, (10**9, 0))
+
+
 def draw(ledger, members, total, planned):
     """Give each member one position, and return the start and the (member, epoch, position) triples."""
     while ledger.head.within.ended(total):
-        ledger.draw(ledger.head.wrapped(total, planned))
-    start = ledger.head
+        ledger.draw(limited(ledger.head, planned).wrapped(total))
+    start = limited(ledger.head, planned)
     drawn = make_draw(start, [(member, 0) for member in members], total, BatchRule())
-    ledger.draw(start.drawn(drawn.after).wrapped(total, planned), Deal(drawn))
+    ledger.draw(start.drawn(drawn.after).wrapped(total), Deal(drawn))
     return start, [(part.taker[0], start.epoch, part.first) for part in drawn.held_by(members)]
 
 

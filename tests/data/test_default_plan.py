@@ -20,6 +20,8 @@ __all__ = ["replicas"]
 pytestmark = pytest.mark.usefixtures("default_plan")
 
 TWO = {"expected_replicas": 2, "min_replicas": 1, "rehearse": False}
+CONFIG = {"experiment": 1}
+"""A declaration, because the trainings of one process would otherwise be different experiments."""
 WAITS = "this job waits while one of its 2 replicas is absent"
 
 
@@ -112,7 +114,7 @@ def test_a_loop_over_parts_takes_over_and_needs_no_advice(with_restart, caplog):
 @pytest.mark.parametrize(
     ("passes", "words"),
     [
-        (plainly, "run the forward and backward pass within `for batch in ftkit.parts(batch)`"),
+        (plainly, "run the forward and backward pass within `for part in ftkit.parts(batch)`"),
         (reads_the_item, "can be read only within the loop over its parts"),
         (edits_gradients(0), "only backward() may change the gradients"),
         (edits_gradients(3), "only backward() may change the gradients"),
@@ -191,7 +193,7 @@ def stopped(replicas, tmp_path):
             with suppress(Crash), manager:
                 train(manager, copy.deepcopy(start), passes, ordered(), stop=3)
 
-        replicas(2, run, checkpoint_dir=tmp_path, **TWO)
+        replicas(2, run, checkpoint_dir=tmp_path, config=CONFIG, **TWO)
 
     return run_job
 
@@ -199,11 +201,37 @@ def stopped(replicas, tmp_path):
 @pytest.fixture
 def resume_alone(job, tmp_path):
     def run(start, passes, **settings):
-        settings |= {"job": job, "checkpoint_dir": tmp_path, "handle_sigterm": False}
+        settings |= {"job": job, "config": CONFIG, "checkpoint_dir": tmp_path, "handle_sigterm": False}
         with ftkit.Manager(alone=True, **settings) as manager:
             return train(manager, copy.deepcopy(start), passes, ordered()), manager.current_step()
 
     return run
+
+
+def test_one_replica_with_an_etcd_resumes_without_waiting_for_the_plan(stopped, replicas, tmp_path):
+    """It learns only from the checkpoint that it can take over, and loads that in its first quorum."""
+    start = network()
+    stopped(start, in_parts)
+    [found] = replicas(
+        1,
+        lambda manager, _: train(manager, copy.deepcopy(start), in_parts, ordered()),
+        config=CONFIG,
+        checkpoint_dir=tmp_path,
+    )
+    assert_equal(found, of_ddp(start))
+
+
+def test_a_job_that_waits_commits_nothing_in_a_first_quorum_that_lacks_a_replica(replicas, tmp_path):
+    start = network()
+
+    def run(manager, index):
+        sizes = []
+        time.sleep(3 * index)
+        return train(manager, copy.deepcopy(start), plainly, ordered(), sizes=sizes), sizes
+
+    for found, sizes in replicas(2, run, checkpoint_dir=tmp_path, join_timeout=1, **TWO):
+        assert_equal(found, of_ddp(start))
+        assert sizes == [2] * 6
 
 
 def test_a_resume_on_fewer_machines_keeps_the_plan(stopped, resume_alone):

@@ -109,7 +109,8 @@ def test_a_replica_that_begins_an_epoch_in_another_order_stops_and_no_sample_is_
 
     first, second = replicas(2, run, min_replicas=1, expected_replicas=2)
     assert len(second) == SIZE // 2
-    assert sorted(first + second) == sorted([*range(SIZE)] * 2)
+    assert sorted(first[: SIZE // 2] + second) == [*range(SIZE)]
+    assert first[SIZE // 2 :] == [*Hidden([1])][: SIZE // 2]  # The epoch keeps its number of steps.
 
 
 @pytest.mark.slow

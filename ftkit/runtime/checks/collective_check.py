@@ -161,7 +161,8 @@ class CollectiveCheck(Feature):
         )
         # A script that only asks for its rank may name ftkit's own `all_gather`, or a framework's.
         is_ported = not seen.has_run and "gather" in call.name and passes.gathered[0] > 0
-        return is_evaluation or is_ported or (self._is_sharded and seen.has_group)
+        is_within_model = seen.has_group or call.name.startswith("all_to_all")  # Experts exchange their rows.
+        return is_evaluation or is_ported or (self._is_sharded and is_within_model)
 
     def _warn(self, call: Call, seen: _Sighting) -> None:
         is_doubtful = seen.moment is not _Moment.IN_PASSES and (self._may_evaluate(seen) or seen.evaluated)

@@ -8,10 +8,11 @@ so breaking one is no error here. It is an *obstacle*, after which the job waits
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from ftkit.core.model import Quorum, Record
 from ftkit.core.role import Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.feature import Numbers
@@ -23,12 +24,12 @@ logger = logging.getLogger(__name__)
 
 _WAITS = (
     "this job waits while one of its %d replicas is absent, so that its batch never shrinks. To train on "
-    "instead, run the forward and backward pass within `for batch in ftkit.parts(batch)`, or set "
+    "instead, run the forward and backward pass within `for part in ftkit.parts(batch)`, or set "
     "planned_batch=False for a smaller batch (docs/planned-batch.md)"
 )
 _WAITS_BECAUSE = (
-    "this job waits while one of its %d replicas is absent, because the others cannot take over its batches. "
-    "To train on with a smaller batch instead, set planned_batch=False. The obstacle is that %s"
+    "this job waits while one of its %d replicas is absent, because the others cannot take over its batches: "
+    "%s. If you cannot change that, planned_batch=False lets the job train on with a smaller batch"
 )
 
 
@@ -51,6 +52,7 @@ class DefaultPlan(PlannedBatch):
         self._obstacle = ""
         """An obstacle that this rank has met, and that its peers learn of at the next commit."""
         self._has_told = False
+        self._may_resume = quorums.settings.checkpoint_dir is not None
 
     @cached_property
     def is_on(self) -> bool:
@@ -72,7 +74,14 @@ class DefaultPlan(PlannedBatch):
     def size_quorums(self) -> None:
         """Tell the protocol how many members a step needs, and how many it has batches for."""
         planned = 0 if self.shrinks else self.num_planned()
-        self._quorums.rank.plan_for(planned, needs_all=bool(self._obstacle) or not self.takes_over)
+        needs_all = bool(self._obstacle) or not self.takes_over
+        self._quorums.rank.plan_for(planned, needs_all=needs_all, may_resume=self._may_resume)
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Ask for all replicas from now on, if they are needed. The first quorum loads any checkpoint."""
+        if self._may_resume:
+            self._may_resume = False
+            self.size_quorums()
 
     def shrink(self) -> None:
         """Drop the plan, because the script has chosen a way to train that has its own rule for absences."""
@@ -96,13 +105,14 @@ class DefaultPlan(PlannedBatch):
 
     def object_to(self, why: str, *, is_common: bool = False) -> None:
         """Let the job wait from now on, and fail the step if it lacks a replica already."""
-        self._obstacle = self._obstacle or why
+        reason = why.removeprefix("with planned_batch, ").replace("planned_batch ", "taking over ")
+        self._obstacle = self._obstacle or reason
         if is_common:
             self._bars_draws = True
             self.may_lack = False
         self.size_quorums()
         if self.lacks_replicas and self._quorums.rank.role is not Role.REHEARSING:
-            self._fail(FtkitError(why))
+            self._fail(FtkitError(reason))
 
     @property
     def lacks_replicas(self) -> bool:
@@ -130,7 +140,9 @@ class DefaultPlan(PlannedBatch):
         if self._quorums.members()[0] != settings.replica_id or settings.group_rank:
             return
         if self._is_barred:
-            logger.warning(_WAITS_BECAUSE, self.num_planned(), self._obstacle or "another rank has met one")
+            logger.warning(
+                _WAITS_BECAUSE, self.num_planned(), self._obstacle or "another rank has met an obstacle"
+            )
         else:
             logger.warning(_WAITS, self.num_planned())
 
@@ -143,6 +155,7 @@ class DefaultPlan(PlannedBatch):
         if self.shrinks:
             return
         found = read_takes_over(entries)
+        self._has_told |= TAKES_OVER in entries and found <= 0 and bool(entries.get("batches_committed"))
         self._is_barred = found < 0
         self._uses_parts = found > 0 or self._is_declared
         self.before_draw()

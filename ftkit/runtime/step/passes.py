@@ -7,7 +7,7 @@ only if its backward pass has completed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Protocol
 
 import torch
@@ -47,6 +47,9 @@ class Averager(Protocol):
 
     def before_parts(self) -> None:
         """Give all ranks the same buffers for the parts of `planned_batch`."""
+
+    def observed(self, listener: Callable[[object, object], None]) -> AbstractContextManager[None]:
+        """Give `listener` the positional inputs and the output of each forward pass within the block."""
 
     def finish_reductions(self, stack: ExitStack) -> None:
         """Until `stack` is closed, let no backward pass end while FSDP2 may still write to a gradient."""

@@ -166,7 +166,9 @@ class PlannedBatch(Feature):
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""
-        if self.may_take_over:
+        if self.may_take_over and self.is_default:
+            self.object_to(f"the script uses {what.rstrip(',')}")
+        elif self.may_take_over:
             self.object_to(
                 f"planned_batch does not support {what} in a job that may lack a replica; turn the setting "
                 "off, or set min_replicas to the planned number (docs/planned-batch.md)"

@@ -261,6 +261,21 @@ def plateau_schedule_and_early_stopping(run):
     )
 
 
+@situation(kind="healing")
+def scheduler_that_the_module_keeps_and_steps_itself(run):
+    class Stepping(Module):
+        def configure_optimizers(self):
+            optimizer = super().configure_optimizers()
+            self.schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+            return optimizer
+
+        def optimizer_step(self, *args, **kwargs):
+            super().optimizer_step(*args, **kwargs)
+            self.schedule.step()
+
+    return fit(run, Stepping())
+
+
 @situation(kind="healing", step=9)
 def stochastic_weight_averaging(run):
     averaging = callbacks.StochasticWeightAveraging(0.02, swa_epoch_start=2, annealing_epochs=2, device=None)
