@@ -679,7 +679,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
 print("trained")
 """,
     )
-    words = ["--groups", 3, "--min-replicas", 1, "--digest-every", 5, "--etcd", "embedded"]
+    words = ["--groups", 3, "--no-planned-batch", "--digest-every", 5, "--etcd", "embedded"]
     run = start("launch", *words, *FAST, "--", script)
     assert run.wait(60) == 2
     trained = sorted(line for line in run.out if "trained" in line)

@@ -45,7 +45,9 @@ def test_a_job_can_be_launched_inspected_killed_and_drained(
     """Run each command that an operator needs during an incident."""
     (tmp_path / "train.py").write_text(TRAIN)
     where = ("--etcd", etcd_url, "--job", job)
-    run = start("launch", "--groups", 2, "--restart-delay", "0.1", *where, "--", "train.py")
+    run = start(
+        "launch", "--groups", 2, "--no-planned-batch", "--restart-delay", "0.1", *where, "--", "train.py"
+    )
 
     def status() -> dict[str, object]:
         look = start("status", "--json", *where)

@@ -21,7 +21,7 @@ import ftkit
 logging.basicConfig(level=logging.INFO)
 model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state_dict) as manager:
+with ftkit.Manager(None, model.load_state_dict, model.state_dict, planned_batch=False) as manager:
     replica, steps = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, optimizer)
     while True:
         steps.zero_grad()

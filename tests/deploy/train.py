@@ -42,7 +42,7 @@ def plain_weights():
 def main():
     model, optimizer, data = build()
     rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
-    with ftkit.Manager(state={"model": model, "optimizer": optimizer}) as manager:
+    with ftkit.Manager(state={"model": model, "optimizer": optimizer}, planned_batch=False) as manager:
         model = ftkit.DistributedDataParallel(manager, model)
         optimizer = ftkit.Optimizer(manager, optimizer)
         loader = ftkit.DataLoader(manager, data, 6, global_batch_size=GLOBAL_BATCH, shuffle=False, epochs=999)

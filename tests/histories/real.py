@@ -35,6 +35,7 @@ class _World:
         self._env["PYTHONPATH"] = os.pathsep.join(
             filter(None, [str(folder / "site"), os.getenv("PYTHONPATH")])
         )
+        self._env["FTKIT_PLANNED_BATCH"] = "0"  # A history adds replicas and takes them away freely.
         self._env |= {"FTKIT_ETCD": url, "FTKIT_BIND": "127.0.0.1", "FTKIT_LEASE_TTL": str(_LEASE_S)}
 
     def start(self, process):

@@ -27,7 +27,7 @@ NAMES = ("trainer-0", "trainer-1")
 TRAIN = """
 import time, torch, ftkit
 model = torch.nn.Linear(2, 1)
-with ftkit.Manager() as manager:
+with ftkit.Manager(planned_batch=False) as manager:
     model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
     for _ in manager.steps(STEPS):
         optimizer.zero_grad()

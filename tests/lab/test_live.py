@@ -199,7 +199,7 @@ def test_the_fixtures_inject_faults_into_a_users_job(
     chaos_job: Callable[..., LaunchedJob], tmp_path: Path
 ) -> None:
     """After faults that need no restart and then a kill, frozen groups resume and the killed one rejoins."""
-    job = chaos_job(TRAINER, "--period-ms", 20, groups=2, lease_ttl=2)
+    job = chaos_job(TRAINER, "--period-ms", 20, groups=2, lease_ttl=2, planned_batch=False)
     names = ("trainer-0", "trainer-1")
     quorum_id = job.wait_training(*names)
     live, journal = job.live, tmp_path / "chaos.jsonl"
@@ -264,7 +264,7 @@ def test_a_replica_that_was_told_to_hang_does_not_count_as_one_that_keeps_traini
 def test_the_command_makes_a_users_script_hang(
     chaos_job: Callable[..., LaunchedJob], chaos_etcd: EtcdServer, tmp_path: Path, phase: str, script: Path
 ) -> None:
-    job = chaos_job(script, "--period-ms", 20, injector=True, timeout=5, hang_grace=600)
+    job = chaos_job(script, "--period-ms", 20, injector=True, timeout=5, hang_grace=600, planned_batch=False)
     job.wait_training("trainer-0", "trainer-1")
     flags = ["--etcd", chaos_etcd.url, "--job", job.name, "--log", str(tmp_path), "--turmoil", "0"]
     # The plan has one fault, which may wait for the job for as long as the command runs.
