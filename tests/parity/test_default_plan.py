@@ -16,9 +16,8 @@ UNLIKE_TORCH = (
     # These shuffle with the global generators, which a plan seeds.
     "accelerate_dispatches_the_stream_of_rank_zero",
     "batches_grouped_by_length",
-    # These have other data or another loss in a job with a plan.
+    # This one has other data in a job with a plan.
     "two_of_three_go_on_with_sparse_and_complex_gradients",
-    "survivor_finishes_every_epoch_alone",
 )
 """The situations whose oracle is their undisturbed run."""
 WAITING = {*REFUSED, "buffer_that_first_changes_late_with_two_forward_passes"}

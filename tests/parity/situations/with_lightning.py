@@ -1,6 +1,7 @@
 """Lightning's Trainer and Fabric, compared with their own DDP strategies."""
 
 import copy
+import os
 from pathlib import Path
 
 import lightning as L
@@ -669,12 +670,10 @@ def writer_dies_at_the_end_of_an_epoch_before_the_validation(run):
 
 @situation(kind="size", moment="in_backward", victim=0, rejoins=False)
 def survivor_finishes_every_epoch_alone(run):
-    """A step has fewer samples after the kill, so only the set of samples of each epoch is compared."""
-    module = Counting()
-    if not run.is_planned:  # Each sample must weigh the same, however many replicas share its step.
-        step = module.training_step
-        module.training_step = lambda rows: step(rows) * len(module.all_gather(rows))
-    found = fit(run, module, loader_of(run, shuffle=True))
+    """Only the set of samples of each epoch is compared, because the loader shuffles."""
+    if not run.is_planned:  # A shrinking batch would leave samples untrained.
+        os.environ["FTKIT_PLANNED_BATCH"] = "1"
+    found = fit(run, Counting(), loader_of(run, shuffle=True))
     return {"epochs": found["epochs"], "counts": found["net.counts"]}
 
 
