@@ -135,6 +135,8 @@ class Cluster:
     def start_ranks(self, name: str, *args: object, inside: bool = False, ranks: int = 2) -> list[Group]:
         """Start all ranks of a group, as torchrun would."""
         port, made = free_ports(1)[0], []
+        if self.trainer == TRAINER:  # Its ranks stand for the shards of one model, so their weights differ.
+            self.env.setdefault("FTKIT_REPLICATED_RANKS", "0")
         for rank in range(ranks):
             variables = {"RANK": rank, "WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
             self.env.update({k: str(v) for k, v in variables.items()})

@@ -79,7 +79,10 @@ def test_a_replica_whose_final_state_differs_writes_no_part_of_the_final_checkpo
     """Otherwise the checkpoint would be a mixture of two models."""
     job = Job(cluster(etcd_url), etcd_url)
     job.cluster.trainer = Path(random_trainer.__file__)
-    job.cluster.wait_end(job.start(2, "--steps", 3, "--flip", min_replicas=2))
+    kept, flipped = job.start(2, "--steps", 3, "--flip", min_replicas=2)
+    job.cluster.wait(lambda: not (kept.alive or flipped.alive), "both to end")
+    assert (kept.process.returncode, bool(flipped.process.returncode)) == (0, True)
+    assert "trainer-1 diverged from trainer-0" in flipped.stderr()
     [final] = job.store.checkpoints()
     assert job.store.reader(final).own(0).keys() == {"trainer-0"}
     assert job.store.read(final)["user"]["model"]["1.weight"].all()

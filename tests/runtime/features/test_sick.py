@@ -96,6 +96,13 @@ def samples(results: list[Result]) -> list[int]:
     return sorted(sample for one in results for batch in one.batches.values() for sample in batch)
 
 
+def assert_no_gap(results: list[Result]) -> None:
+    """The loop keeps its planned number of steps, so an exclusion leaves only the last samples untrained."""
+    assert samples(results) == list(range(len(samples(results))))
+    if len(samples(results)) < LENGTH:  # Lanes have no length, and end with their data.
+        assert len({step for one in results for step in one.batches}) == LENGTH // (2 * len(results))
+
+
 def plain_torch(results: list[Result]) -> torch.Tensor:
     """Return the weights that one healthy process trains from the samples of the committed steps."""
     model, steps = net(), defaultdict(list)
@@ -116,7 +123,7 @@ def test_a_sick_replica_is_excluded_without_a_trace(replicas: Replicas, value, d
     results = job(replicas, sick(value), data=data, passes=passes)
     assert [one.error for one in results] == [ReplicaSick, None, None]
     assert results[0].num_failed <= 5
-    assert samples(results) == list(range(LENGTH))
+    assert_no_gap(results)
     torch.testing.assert_close(results[1].model.weight, plain_torch(results))
 
 
@@ -180,7 +187,7 @@ def test_a_replica_that_is_sick_from_the_first_step_costs_no_sample(replicas: Re
     results = job(replicas, lambda i, *_: value if i == 0 else 1.0, data=data)
     assert [one.error for one in results] == [ReplicaSick, None, None]
     assert not results[0].batches
-    assert samples(results) == list(range(LENGTH))
+    assert_no_gap(results)
 
 
 @pytest.mark.parametrize(("factor", "error"), [(10.0, ReplicaSick), (1.0, None)])
@@ -259,7 +266,7 @@ def test_a_script_that_refuses_non_finite_averages_survives_a_sick_peer(replicas
     """Its check precedes the vote, so it would raise on all replicas. The square of 1e30 overflows."""
     results = job(replicas, sick(value), num=2, clips=True)
     assert [one.error for one in results] == [ReplicaSick, None]
-    assert samples(results) == list(range(LENGTH))
+    assert_no_gap(results)
     torch.testing.assert_close(results[1].model.weight, plain_torch(results))
 
 

@@ -47,7 +47,7 @@ with ftkit.Manager() as manager:
         if case == "flips" and step == 3:
             model.base.data[-1] += 1
         optimizer.zero_grad()
-        wrapped(torch.rand(2)).sum().backward()
+        wrapped(torch.rand(2) + ord(manager.replica_id[0]) / 100).sum().backward()
         optimizer.step()
         if optimizer.committed:
             base = xxhash.xxh3_64_hexdigest(model.base.detach().numpy())
