@@ -191,7 +191,7 @@ class TestConfig:
             ({"policy": Policy(min_replicas=2, takeover_after=99)}, "takeover_after is 99 here and 90 in"),
             ({"group_world_size": 4}, "group_world_size is 4 here"),
             ({"digest_every": 0}, "digest_every is 0 here and 50 in the job"),
-            ({"planned_batch": True, "policy": Policy(max_replicas=2)}, "planned_batch is set here but not"),
+            ({"planned_batch": True, "policy": Policy(max_replicas=2)}, "planned_batch is on here and off"),
             ({"token": "t"}, "token differs"),
             ({"fingerprint": "g", "layout": ("w 1", "b 2")}, "b 2 here, no such tensor in the job"),
             ({"fingerprint": "g", "layout": ()}, "fingerprint"),
