@@ -686,13 +686,16 @@ class Rank:
         return self.version.step < self._serves_from
 
     @property
+    def _has_too_few(self) -> bool:
+        return self.quorum is not None and len(self.quorum.members) < self.min_replicas
+
+    @property
     def lacks_members(self) -> bool:
         """Whether this rank should wait for more replicas, because the quorum is below `min_replicas`.
 
         The value is False in the middle of a loop iteration, because no replica can join there.
         """
-        too_few = self.quorum is not None and len(self.quorum.members) < self.min_replicas
-        return too_few and not self._is_in_the_middle
+        return self._has_too_few and not self._is_in_the_middle
 
     @property
     def is_up_to_date(self) -> bool:
@@ -797,8 +800,7 @@ class Rank:
         """
         assert self.phase is Phase.READY, self.phase
         self.rests = False
-        too_few = self.quorum is not None and len(self.quorum.members) < self.min_replicas
-        self.loop.begin(can_commit=not too_few)
+        self.loop.begin(can_commit=not self._has_too_few)
         self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING
 
     def give_step_up(self) -> None:
@@ -832,7 +834,7 @@ class Rank:
         self._next = ready if self.loop.is_at_top and not self._cannot_serve else None
         whole = ok and not self.error and self.version >= FRESH and not self.lacks_moments  # I5
         whole = whole and self.quorum.finished_at is None  # I11
-        whole = whole and len(self.quorum.members) >= self.min_replicas  # I25: the peers may need fewer.
+        whole = whole and not self._has_too_few  # I25: the peers may need fewer.
         leaves = self.leaving and self.loop.is_at_top
         following = self._next.id if self._next is not None else ALL_LEAVE if leaves else self.quorum.id
         step = self.version.step

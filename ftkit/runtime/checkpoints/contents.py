@@ -247,7 +247,7 @@ class Contents:
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,
             PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
-            **({PLAN: self._plan()} if self._plan() else {}),
+            **({PLAN: plan} if (plan := self._plan()) else {}),
             **({ADAPTERS: self._adapters} if self._adapters else {}),
         }
 
