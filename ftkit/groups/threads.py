@@ -9,8 +9,10 @@ they need the GIL to free the tensors of a collective that has ended.
 from __future__ import annotations
 
 import atexit
+import gc
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -51,8 +53,26 @@ def _join() -> None:
         alive := [one for one in threading.enumerate() if isinstance(one, TorchThread) and one.is_alive()]
     ):
         alive[0].join(left_s)
+    _end_collections(until)
     with suppress(OSError):  # Only Linux lists the threads.
         _wait_for_gloo()
+
+
+def _end_collections(until: float) -> None:
+    """Wait for a running garbage collection, and let no other thread start one.
+
+    Any daemon thread may run a collection, which may free a process group or a store within torch.
+    """
+    gc.set_threshold(0)
+    while time.monotonic() < until:
+        garbage = threading.Event()
+        vars(garbage)["cycle"] = garbage
+        alive = weakref.ref(garbage)
+        del garbage
+        gc.collect(0)  # This does nothing while another thread collects.
+        if alive() is None:
+            return
+        time.sleep(0.001)
 
 
 def _wait_for_gloo() -> None:

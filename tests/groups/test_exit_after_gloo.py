@@ -39,3 +39,29 @@ def test_a_delayed_thread_of_gloo_does_not_abort_a_finished_script(tmp_path: Pat
     finally:
         for rank in ranks:
             rank.kill()
+
+
+COLLECTS = """
+import gc, threading, time
+import ftkit.groups.threads
+
+class Slow:
+    def __del__(self):
+        has_begun.set()
+        time.sleep(3)  # Like the destructor of a process group, this releases the GIL.
+        print("freed", flush=True)
+
+has_begun = threading.Event()
+gc.disable()
+garbage = Slow()
+garbage.cycle = garbage
+del garbage
+threading.Thread(target=gc.collect, daemon=True).start()
+has_begun.wait()
+"""
+
+
+@pytest.mark.slow
+def test_the_exit_waits_for_a_daemon_thread_that_collects_garbage():
+    ran = subprocess.run([sys.executable, "-c", COLLECTS], capture_output=True, text=True, timeout=60)
+    assert (ran.returncode, ran.stdout) == (0, "freed\n"), ran.stderr
