@@ -96,7 +96,7 @@ class BatchCheck(Feature):
         """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
         self._twins: dict[tuple[int, int], int] | None = None
         """The first hash of each pair of slots whose hashes have been equal in all checked steps."""
-        self._has_named_twins = False
+        self._has_named_twins = self._has_drawn = False
         self._repeated = _Evidence()
 
     def save_entries(self) -> Mapping[str, object]:
@@ -147,6 +147,7 @@ class BatchCheck(Feature):
         slots = [0] * SLOTS
         if self._hash:
             slots[self._place() % SLOTS] = self._hash
+        self._has_drawn |= self._step.passes.num_batches > 0  # A later update may use the same draw.
         # All ranks must reach one verdict, so they all read the hashes of each replica's first rank.
         is_first_rank = not self._step.quorums.settings.group_rank
         return Numbers(job=[*(slots if is_first_rank else [0] * SLOTS), self._is_excused], plane=slots)
@@ -154,7 +155,7 @@ class BatchCheck(Feature):
     @property
     def _is_excused(self) -> bool:
         """If ftkit has given the replicas different samples, equal inputs would be equal under DDP too."""
-        return self._step.passes.num_batches > 0 or not self._step.quorums.settings.digest_every
+        return self._has_drawn or not self._step.quorums.settings.digest_every
 
     def approves(self, reduced: Numbers) -> bool:
         """Stop the job if two replicas have had the same inputs in all checked steps.

@@ -58,6 +58,8 @@ class _Sighting(NamedTuple):
     has_gradients: bool
     evaluated: frozenset[int]
     """The ids of the models that were in evaluation mode."""
+    follows_backward: bool
+    """Whether the step has made the call only after a backward pass."""
 
 
 class CollectiveCheck(Feature):
@@ -99,8 +101,9 @@ class CollectiveCheck(Feature):
             moment = _Moment.OUTSIDE_LOOP
         else:
             return
+        follows = passes.num_ended > 0 and (call not in self._new or self._new[call].follows_backward)
         self._new[call] = _Sighting(
-            moment, group is not None, runs, torch.is_grad_enabled(), self._evaluated()
+            moment, group is not None, runs, torch.is_grad_enabled(), self._evaluated(), follows
         )
 
     @property
@@ -134,11 +137,17 @@ class CollectiveCheck(Feature):
                 or self._streaks[call] >= _RECURRING
                 or (seen.moment is _Moment.BETWEEN_PASSES and not (step or self._may_evaluate(seen)))
             )
-            if is_training and not call.name.endswith("barrier") and (seen.has_run or is_certain(call)):
+            may_be_right = call.name.endswith("barrier") or self._may_average_gradients(call, seen)
+            if is_training and not may_be_right and (seen.has_run or is_certain(call)):
                 self._step.refusals.add(_ONE_REPLICA % (*call, REPLACEMENTS[call.name]))
             else:
                 self._warn(call, seen)
         self._step.passes.forget_evaluation()
+
+    def _may_average_gradients(self, call: Call, seen: _Sighting) -> bool:
+        """A script may average the gradients over its group's ranks by hand, which does no harm."""
+        has_ranks = self._step.quorums.settings.group_world_size > 1
+        return has_ranks and call.name == "all_reduce" and seen.has_run and seen.follows_backward
 
     def _may_evaluate(self, seen: _Sighting) -> bool:
         return not seen.has_gradients or self._step.passes.has_evaluated

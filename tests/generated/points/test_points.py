@@ -79,6 +79,13 @@ def test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_upda
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+def test_the_later_updates_on_a_filler_are_not_refused_as_identical_batches():
+    shape = Shape(loader="sampler", body="round", batches=6, victim=0, absence=16)
+    try_points("--shape", shape, "--point", 29, "--fault", "freeze")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
 def test_a_replica_that_thaws_as_it_begins_a_step_carries_no_step_into_the_next_epoch():
     """Its peer reaches the next epoch meanwhile. A step that began before that epoch had no savepoint."""
     shape = Shape(front="accelerate", loader="shuffle", body="turns", victim=0, absence=7)
