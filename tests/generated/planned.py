@@ -98,7 +98,8 @@ def cover(wanted: list[Pair], seed: int) -> list[Spec]:
             whole = (spec.samples - uneven) // spec.world
             spec = replace(spec, replicas=3)
             spec = replace(spec, samples=whole * spec.world + uneven)
-        is_default = spec.plan == "replicas" and len(specs) % 2 == 0
+        # A single replica has no default plan, so a fault changes its random numbers.
+        is_default = spec.plan == "replicas" and spec.replicas > 1 and len(specs) % 2 == 0
         specs.append(timed(replace(spec, has_default_plan=is_default), dice))
     return specs
 
