@@ -97,7 +97,8 @@ class Checks:
         """Check a write to etcd."""
         if isinstance(value, Finished):
             trainer = self.job.replicas[value.by].trainer
-            if trainer is not None and trainer.num_commits == value.version.step == self.job.num_steps:
+            is_last = 0 < value.version.step == self.job.num_steps  # A job with 0 has no last step.
+            if trainer is not None and is_last and trainer.num_commits == value.version.step:
                 self.final_step = value.version.step
         if isinstance(value, Ticket) and value.epoch > self.newest[0]:
             self.asked_at.setdefault(value.incarnation, self.job.world.now)

@@ -19,6 +19,10 @@ def test_each_replica_ends_with_the_steps_of_all(seeds):
     assert not first_violation(map(draw_local, seeds), check_end)
 
 
+def test_a_replica_with_a_state_trains_on_after_a_newcomer_has_ended_without_a_round():
+    assert not first_violation([draw_local(260909874)], check_end)
+
+
 def one_fragment_is_enough(patch):
     patch.setattr(rounds, "has_unsent", lambda done, sent: done > max(sent))
 
