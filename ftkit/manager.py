@@ -11,8 +11,10 @@ import functools
 import hashlib
 import random
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar
 
@@ -157,6 +159,7 @@ class Manager:
         own = None if isinstance(transport, str) else transport
         self._user_data = dict(user_data or {})
         self._engine = Engine(self.settings, pg, own, self._user_data, declaration)
+        _engines.add(self._engine)
         self._driver = self._engine.driver
         self._loops = _follow_loops(self._engine)
         self._standing = self._engine.standing
@@ -357,12 +360,14 @@ class Manager:
         is already training gets the value that the same call returned at the job's start. After all replicas
         have failed, a new value is chosen. With LocalSGD and DiLoCo, the call works only before the join.
 
+        A replica that joins or resumes within an epoch repeats the code before that epoch's data loop, and
+        gets the values that the job's calls have returned there.
+
         In three cases, the call reaches no peer, and each rank gets its own value back:
 
         * The current step has failed.
         * `iteration_counts()` is False.
-        * The peers are at another place in the script, as when a joining replica repeats the code before an
-          epoch's data loop. ftkit warns about this case.
+        * A replica has died during the call, and the other peers have already gone on. ftkit then warns.
 
         To be safe in those cases, keep the result in a dict in `state`, so that ftkit replaces it with the
         job's value. If the value decides which collectives a sharded group runs, also broadcast it within
@@ -381,13 +386,14 @@ class Manager:
     def _first_message(self, own: bytes) -> bytes:
         """Return the first rank's message of a broadcast, or an empty one if the peers do not answer."""
         engine = self._engine
+        settle = partial(engine.step.head_answers.settle, "broadcast")
         if self._driver.closed or self._loops.script.state is State.REPEATED_HEAD:
-            return b""
+            return settle(None) or b""
         if self._driver.joined:
             with self._driver.channel() as channel:
                 is_in_step = engine.step.started or engine.step.committing
                 messages = channel.exchange(own) if is_in_step else channel.all_gather(own)
-            return messages[0] if messages else b""
+            return settle(messages[0] if messages else None) or b""
         message = own and self._meet(value=own).value
         engine.connections.connect_group(engine.bootstrap.group_store)
         group = engine.connections.group_votes
@@ -929,6 +935,15 @@ class Manager:
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):
             raise self._engine.mailbox.fatal from None  # It is the cause of the errors from the collectives.
         return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
+
+
+_engines: weakref.WeakSet[Engine] = weakref.WeakSet()
+
+
+def shut_down_all() -> None:
+    """Shut down the managers that the script has left open, for a host that runs no exit handlers."""
+    for engine in [*_engines]:
+        engine.shutdown()
 
 
 def _follow_loops(engine: Engine) -> Loops:

@@ -20,7 +20,6 @@ import secrets
 import socket
 import subprocess
 import sys
-import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -35,6 +34,7 @@ from ray.train.torch import TorchConfig
 from ftkit.config import REPLICA_INDEX, Settings, as_variables
 from ftkit.core.exits import Kind
 from ftkit.errors import AlreadyFinished, ConfigError, StorageError
+from ftkit.manager import shut_down_all
 from ftkit.process.exit_code import kind_of_own_exception, unsaved_code
 
 if TYPE_CHECKING:
@@ -176,7 +176,10 @@ def _as_replica(given: dict[str, str], defaults: dict[str, str], only_host: str 
     # Ray takes every SystemExit for a failure, and would keep restarting a worker that has returned too late.
     with TorchConfig().train_func_context(), suppress(AlreadyFinished):  # Ray's context selects the GPU.
         try:
-            yield
+            try:
+                yield
+            finally:  # Ray runs no exit handlers, which would record the end and write the final checkpoint.
+                shut_down_all()
         except Exception as error:
             if not _retires(kind_of_own_exception(type(error).__name__, str(error))):
                 raise
@@ -184,9 +187,3 @@ def _as_replica(given: dict[str, str], defaults: dict[str, str], only_host: str 
             logger.exception(text, name, socket.gethostname())
     if unsaved_code():
         raise StorageError(f"{name} has not stored the final checkpoint; its log gives the reason")
-    if any(thread.name == "ftkit-watchdog" for thread in threading.enumerate()):
-        logger.error(
-            "%s has not closed its manager, and Ray runs no exit handlers, so the end of training and its "
-            "final checkpoint may be missing; write `with ftkit.Manager(...) as manager:`",
-            name,
-        )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import math
 from collections.abc import Mapping
 from datetime import timedelta
@@ -13,9 +14,8 @@ from accelerate.utils import DistributedDataParallelKwargs, DistributedType, Ini
 
 from ftkit.config.settings import given, is_set
 from ftkit.errors import ConfigError
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 OWN_ENGINE = (
     "its engine averages the gradients and updates the weights itself, before the replicas agree that the "
@@ -45,10 +45,8 @@ def refuse(option: str, reason: str) -> ConfigError:
 def warn_of_unsendable(name: str) -> None:
     """Warn that a replica that joins will not receive the state of the object called `name`."""
     logger.warning(
-        AboutResult(
-            "a replica that joins does not receive the state of %s, because its state_dict() holds something "
-            "other than tensors, numbers, strings, lists and dicts"
-        ),
+        "a replica that joins does not receive the state of %s, because its state_dict() holds something "
+        "other than tensors, numbers, strings, lists and dicts",
         name,
     )
 

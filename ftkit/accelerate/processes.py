@@ -10,7 +10,6 @@ Accelerate's code that uses the process group directly, for example to shard or 
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -28,6 +27,7 @@ from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.preparation import numbers
 from ftkit.preparation.group import any_in_group, gather_in_group
 from ftkit.preparation.prepared import place_of
+from ftkit.runtime.state.values import deserialize, serialize
 
 
 class Processes:
@@ -187,18 +187,18 @@ class Processes:
         """Concatenate the lists of all replicas. The lists are sent as JSON, because pickle is unsafe.
 
         Raises:
-            ConfigError: a list holds something that JSON cannot represent.
+            ConfigError: a list holds something that would need pickle.
         """
         if self.is_alone:
             return objects
         try:
-            payload = json.dumps(list(objects)).encode()
+            payload = serialize(list(objects))
         except TypeError as error:
             raise ConfigError(
-                f"gather_object sends JSON between replicas, and does not pickle: {error}. Gather tensors, "
-                "or lists and dicts of numbers and strings"
+                f"gather_object does not pickle between replicas: {error}. Gather tensors, numbers, strings "
+                "and containers of them"
             ) from error
-        return [item for part in self.exchange(payload) for item in json.loads(part)]
+        return [item for part in self.exchange(payload) for item in deserialize(part)]
 
     def wait_for_everyone(self) -> None:
         """Wait for the other processes."""

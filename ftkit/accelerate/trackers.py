@@ -10,13 +10,14 @@ from contextlib import suppress
 from typing import Any
 
 from ftkit.accelerate.processes import Processes
-from ftkit.manager import adapter_interface
+from ftkit.manager import adapter_interface, refusals_of
 
 logger = logging.getLogger(__name__)
 
-_UNKNOWN = (
-    "this replica is the main process, but it has no trackers, so it logs nothing. Call init_trackers before "
-    "the loop; if init_kwargs holds more than plain values and paths, call it on all processes"
+_UNKNOWN = "the script logs nothing, because no process has called init_trackers before the loop"
+_CANNOT_SEND = (
+    "init_kwargs holds more than plain values and paths, so a replica that takes over from the main process "
+    "could not open the trackers. Call init_trackers on all processes"
 )
 
 
@@ -67,12 +68,16 @@ class Trackers:
         return self.opened
 
     def _share(self) -> None:
-        own = ""
-        with suppress(TypeError):  # A replica that takes over will warn.
+        own = "{}"
+        with suppress(TypeError):
             own = json.dumps({**self._wanted, "config": None}, default=os.fspath) if self._wanted else ""
         with self._runtime.channel() as channel:
-            found = next(filter(None, channel.all_gather(own.encode()) or ()), b"{}")
-        self._wanted = self._wanted or json.loads(found)
+            found = {*(channel.all_gather(own.encode()) or ())}
+        if found == {b"{}", b""} and not self._runtime.current_step():
+            refusals_of(self._accelerator.manager).add(_CANNOT_SEND)
+        self._wanted = self._wanted or json.loads(
+            max(found, key=lambda one: (len(one), one), default=b"") or "{}"
+        )
 
     def _hand_over(self) -> None:
         """Close the trackers of a former main process if its successor continues the same wandb run."""

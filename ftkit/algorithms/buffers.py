@@ -18,6 +18,7 @@ the last review with the rest of the state.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
@@ -44,14 +45,13 @@ from ftkit.algorithms.buffer_table import (
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
+from ftkit.manager import Manager, passes_of, refusals_of, state_of, wrapper_interface
 from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.divergence import highest_of_many
 from ftkit.runtime.state.torch_inside import buffers_of
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 FIRST_STEPS = 2
 """The number of steps after wrapping in which the replicas always check which buffers have changed."""
@@ -80,15 +80,14 @@ to compare buffers. If the peers do not take part, the step fails.
 _ALIGN = 16
 
 _MISMATCHED = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
-_NOT_UNDONE = AboutResult(
-    "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
-)
-_KEPT_BY_PART = AboutResult(
+_NOT_UNDONE = "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
+_KEPT_BY_PART = (
     "these buffers had no backup, so they keep their first change, which an extra batch has made: %s"
 )
-_UNNOTICED = AboutResult(
-    f"these buffers have been changing through `.data` for up to {REVIEW_EVERY} steps without being "
-    "broadcast, as they are from now on. Write to them under torch.no_grad() instead: %s"
+_UNNOTICED = (
+    "the script has begun to change these buffers through `.data`, which ftkit cannot see in time to "
+    "broadcast them as DDP does, and they differ between the replicas: %s. Write to them under "
+    "torch.no_grad() instead, or pass broadcast_buffers=False"
 )
 
 
@@ -488,16 +487,16 @@ class Buffers(Feature):
             for name, mark in marks.items()
             if name not in before or _has_changed(before[name], mark) or (keeps and name in known.changing)
         }
-        names: list[str] | None = [name for name in slots if name in changed]
+        names: dict[str, bool] | None = {name: False for name in slots if name in changed}
         if self._communicates():
             question = partial(_agree, slots=slots, marks=marks, changed=changed)
             names = self._runtime.ask(question, binds=True)  # so the first member stays the same
         if names is None:
             return
         self._warn(_MISMATCHED, changed.difference(names))
-        if known.age >= FIRST_STEPS and self._communicates():
-            new = (changed & before.keys()) - known.changing.keys()
-            self._warn(_UNNOTICED, {name for name in new if before[name].matches(slots[name].tensor)})
+        new = (changed & before.keys()) - known.changing.keys() if known.age >= FIRST_STEPS else set()
+        if hidden := sorted(one for one in new if names.get(one) and before[one].matches(slots[one].tensor)):
+            refusals_of(self._manager).add(_UNNOTICED % ", ".join(hidden))
         changing = {name: _layout(slots[name]) for name in names}
         self._known = _Knowledge(True, known.age, changing, marks)
         self._flags = []
@@ -607,8 +606,8 @@ class _Message:
 
 def _agree(
     votes: BallotBox, *, slots: Mapping[str, Slot], marks: Mapping[str, Mark], changed: Set[str]
-) -> list[str]:
-    """Return the names of the buffers to broadcast.
+) -> dict[str, bool]:
+    """Return the names of the buffers to broadcast, and for each whether it differs between the replicas.
 
     A buffer is broadcast if it has changed on some replica, or if it differs between replicas. It must also
     have the same shape and dtype on all replicas.
@@ -625,11 +624,11 @@ def _agree(
 
     found = highest_of_many(votes.highest, [number for key in keys for number in describe(own.get(key))])
     rows = (found[start : start + 4] for start in range(0, len(found), 4))
-    return [
-        own[key]
+    return {
+        own[key]: highest != -lowest
         for key, (is_missing, has_changed, highest, lowest) in zip(keys, rows, strict=True)
         if not is_missing and (has_changed or highest != -lowest)
-    ]
+    }
 
 
 def _key(name: str, slot: Slot) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -37,9 +38,8 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Scheduler(Protocol):
@@ -139,6 +139,8 @@ class Optimizer(torch.optim.Optimizer):
         """All registered schedulers, including those that the script steps itself."""
         self.committed = False
         """Whether the last `step` was committed and applied."""
+        self.updates_before_vote = False
+        """Whether a step has changed the weights before its vote, and has undone that itself if it failed."""
         self._averaged_in = 0
         """The last training step in which this optimizer ran its own gradient all-reduce.
 
@@ -284,11 +286,9 @@ class Optimizer(torch.optim.Optimizer):
             self._passes.share_scale()  # Warn only once.
             self._passes.norms.note_unknown_scaler()
             logger.warning(
-                AboutResult(
-                    "torch's GradScaler keeps a separate loss scale on each replica. After a replica "
-                    "restarts, gradients with different scales would be averaged; use "
-                    "ftkit.GradScaler(manager, device) instead, or the result of ftkit.prepare"
-                )
+                "torch's GradScaler keeps a separate loss scale on each replica. After a replica "
+                "restarts, gradients with different scales would be averaged; use "
+                "ftkit.GradScaler(manager, device) instead, or the result of ftkit.prepare"
             )
         if not self._vote():
             return loss
@@ -325,6 +325,7 @@ class Optimizer(torch.optim.Optimizer):
             return loss
 
         self.committed = False
+        self.updates_before_vote = True
         if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
             self._passes.end()
         self._runtime.start_step()

@@ -9,6 +9,7 @@ the pass instead.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -43,9 +44,8 @@ from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, is_inside_torch_ddp
 from ftkit.runtime.step.collectives import Collective
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -272,6 +272,10 @@ class Replica:
         if not self._in_schedule:  # A pipeline schedule reduces the gradients after all its passes.
             for group in self._model.shard_groups:
                 group.finish_reductions(stack)
+
+    def own_buffers(self) -> list[torch.Tensor]:
+        """Return the buffers that this wrapper restores after a failed step."""
+        return self.buffers.tensors()
 
     def back_up_buffers(self) -> Callable[[], None]:
         """Return a function that undoes what later passes do to the buffers and to the extra state."""
@@ -567,11 +571,9 @@ class Replica:
             if step.scales and (self._passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
-                    AboutResult(
-                        "each step() of this pipeline schedule divides all accumulated gradients by the "
-                        "number of micro-batches, so earlier batches get less weight; pass scale_grads=False "
-                        "to the schedule, and divide the loss by the number of micro-batches"
-                    )
+                    "each step() of this pipeline schedule divides all accumulated gradients by the "
+                    "number of micro-batches, so earlier batches get less weight; pass scale_grads=False "
+                    "to the schedule, and divide the loss by the number of micro-batches"
                 )
         self._in_schedule = True
         try:

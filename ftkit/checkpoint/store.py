@@ -7,6 +7,7 @@ checkpoint does not count until its manifest is complete.
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import time
@@ -53,12 +54,11 @@ from ftkit.errors import (
     NoUsableCheckpoint,
     StorageError,
 )
-from ftkit.telemetry.audible import ResultLogger
 from transport.errors import MalformedState, StateMismatch
 
 __all__ = ["Checkpoint", "CheckpointStore", "Receipt", "checkpoint_name", "mismatch"]
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 

@@ -6,12 +6,10 @@ values of both kinds are never shown, and never get a fast hash.
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Iterable
-from functools import cache
 
-from ftkit.core.experiment import short_hash
+from ftkit.core.experiment import hardened, short_hash, slow_hash
 
 _CERTAIN = "passw(?:or)?d|passphrase|secret|credentials?"
 _OWNERS = "api|access|auth|bearer|private|secret|session|hf|hub|wandb"
@@ -38,8 +36,6 @@ _SHAPES = (
     r"(?<![\w+])(?=[\w+]*\d)(?=[\w+]*[a-z])(?=[\w+]*[A-Z])[A-Za-z0-9+]{24,}=*",
     r"(?s)-----BEGIN .*",
 )
-_SLOW_ROUNDS = 600_000
-"""The rounds of PBKDF2 for a value that may be a secret. They take about a tenth of a second."""
 
 
 def is_credential(name: str) -> bool:
@@ -115,13 +111,11 @@ def _shown(word: str) -> str:
 def stored_hash(name: str, value: object) -> str:
     """Return the hash that stands for a named value in etcd. It is slow for what may be a secret."""
     text = repr(value)
-    return short_hash(_slow_hash(name, text) if names_secret(name) or may_hold_secret(text) else value)
+    return slow_hash(name, text) if names_secret(name) or may_hold_secret(text) else short_hash(value)
 
 
-@cache  # A search creates a manager for each trial.
-def _slow_hash(name: str, text: str) -> bytes:
-    """Return a hash from which a weak password is expensive to guess.
-
-    Replicas that start apart must get equal hashes, so the salt cannot be random.
-    """
-    return hashlib.pbkdf2_hmac("sha256", text.encode(), name.encode(), _SLOW_ROUNDS)
+def file_hash(path: str, size: int, content: bytes) -> str:
+    """Return the hash that stands for a file. It is slow for a configuration that seems to hold a secret."""
+    fast = short_hash((size, content))
+    text = "" if path.endswith(".py") else content.decode(errors="replace")
+    return hardened(fast) if re.search(_ASSIGNED, text) or _LOGIN.search(text) else fast

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import msgspec
@@ -26,6 +27,8 @@ IN_EARLIER_TRAINING = "to finish the previous training run"
 """The end of the reason for which a replica waits before its script's next training."""
 REVISION = 2
 """The revision of the way in which an identity is computed. ftkit 0.8 has 0, and ftkit 0.9 has 1."""
+_SLOW = "slow "
+_SLOW_ROUNDS = 600_000
 _MOST_NAMED = 5
 _ACCEPT = "pass --accept-changes to the launcher, or set FTKIT_ACCEPT_CHANGES=1"
 _NO_RETUNING = (
@@ -104,6 +107,20 @@ _SAME = ExperimentVerdict(True)
 def short_hash(value: object) -> str:
     """Return a hash of a value's `repr`, which may contain secrets."""
     return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
+
+
+@cache
+def slow_hash(name: str, text: str) -> str:
+    """Return a hash from which a weak password is expensive to guess. It takes about a tenth of a second.
+
+    Replicas that start apart must get equal hashes, so the salt cannot be random.
+    """
+    return short_hash(hashlib.pbkdf2_hmac("sha256", text.encode(), name.encode(), _SLOW_ROUNDS))
+
+
+def hardened(fast: str) -> str:
+    """Return what is stored in place of the fast hash of a file that may hold a password."""
+    return fast if fast.startswith(_SLOW) else _SLOW + slow_hash("a file", fast)
 
 
 def difference(ours: Experiment, theirs: Experiment) -> str:
@@ -316,9 +333,13 @@ def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
         is_same = not (ours.command and theirs.command) or ours.command == theirs.command
         found = [] if is_same else ["its script, arguments or checkpoint_dir"]
     # A file that only one of them has may be the script's output.
-    return found + [
-        f"the file {name}" for name, own in ours.files.items() if theirs.files.get(name, own) != own
-    ]
+    files = (name for name, own in ours.files.items() if not _is_same_file(own, theirs.files.get(name, own)))
+    return found + [f"the file {name}" for name in files]
+
+
+def _is_same_file(own: str, other: str) -> bool:
+    """Earlier releases have stored a fast hash for every file."""
+    return own == other or (own.startswith(_SLOW) and own == hardened(other))
 
 
 def _start_of(ours: Experiment, theirs: Experiment) -> str:

@@ -103,6 +103,11 @@ class Script:
         return self.state is State.STALE
 
     @property
+    def is_undo_due(self) -> bool:
+        """Whether `take_back` would undo what the script does now."""
+        return self._undo is Undo.DUE
+
+    @property
     def is_running(self) -> bool:
         """Whether the script is inside `epochs` or `steps`."""
         return bool(self._running)
@@ -116,6 +121,11 @@ class Script:
     def counts_only_epochs(self) -> bool:
         """Whether the loop over epochs runs, and no other loop limits it."""
         return self._running == ["epochs"]
+
+    @property
+    def num_epochs(self) -> int | None:
+        """The limit of the loop over epochs, if only that loop runs."""
+        return self._limit if self.counts_only_epochs else None
 
     # -- the loops over epochs and steps -----------------------------------------------------------------
 

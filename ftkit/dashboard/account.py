@@ -119,7 +119,7 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[HostFaults]
     """The hosts with faults, beginning with the one that has most."""
     warnings: Sequence[str]
-    """The problems with the log itself, and then each of the trainers' warnings about the result."""
+    """The problems with the log itself, and then each warning in it, such as an accepted change."""
 
 
 def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:

@@ -278,6 +278,8 @@ class Epochs(Feature):
             self.division.judge_first(epoch, self._ledger.head.within.position)
             self._follow_verdict()
         self.policy.check()
+        if self._follows_plan and isinstance(self.source, IndexedSource):
+            self.source.check_size(self._planned_size())
 
     def read(self, count: int) -> tuple[Epoch, int | None]:
         """Make the next `count` batches available. Return their epoch, and its length if that is known."""

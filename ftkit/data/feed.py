@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 
@@ -13,9 +14,8 @@ from ftkit.loop.source import UNTRAINED
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.runtime.checks.gradient_check import DrawnBatches
 from ftkit.runtime.feature import Feature, Numbers, Poll
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Feed(Feature, DrawnBatches):

@@ -8,6 +8,7 @@ that reading never changes, such as the weights of a mixture, is loaded as usual
 from __future__ import annotations
 
 import copy
+import logging
 import zlib
 from collections import deque
 from collections.abc import Iterator
@@ -22,11 +23,11 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness
+from ftkit.errors import ConfigError
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.tree import map_leaves
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 _warn_once = cache(logger.warning)
 
 PENDING_STATE = "next_iter_state"
@@ -38,17 +39,18 @@ _SMALL = 1000
 _EARLY = 256
 """A larger state is compared in this many draws of each epoch."""
 
-_LOADED = AboutResult(
+_LOADED = (
     "%s seems to have loaded its own position, and ftkit passes over the earlier batches of the loader %r "
-    "too, so DATA IS SKIPPED. Remove that object from the checkpoint, and resume again"
+    "too, so data would be skipped. Remove that object from the checkpoint, and resume again"
 )
 _NOT_LOADED = (
     "the saved state of %s is not loaded, because ftkit restores the position of the stream or sampler in "
     "the loader %r itself. Remove that object from the state, and keep any other values of it in a dict"
 )
-_MAY_BE_POSITION = AboutResult(
-    "the state of %s has changed within the epoch, but not in its first %d batches, so it is loaded. If it "
-    "is a position in the loader %r, DATA IS SKIPPED; remove that object from the state, and resume again"
+_MAY_BE_POSITION = (
+    "the state of %s has changed within the epoch, but not in its first %d batches. If it is a position "
+    "in the loader %r, loading it would skip data. Remove that object from the state, keep any other values "
+    "of it in a dict, and resume again"
 )
 
 
@@ -131,7 +133,7 @@ class OwnPositions:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Watch the start of an epoch, and warn if a checkpoint that is not ftkit's has moved a stream."""
+        """Watch the start of an epoch, and refuse a stream that another checkpoint than ftkit's has moved."""
         saved = [] if self._at_start else self._saved
         self._at_start = [*map(_state_of, self._parts)]
         self._at_first = self._at_first or self._at_start
@@ -143,7 +145,7 @@ class OwnPositions:
         )
         for at, part in enumerate(self._parts):
             if at in self.found and self._at_start[at] in saved and not isinstance(part, Sampler):
-                logger.warning(_LOADED, type(part).__name__, self._name)
+                raise ConfigError(_LOADED % (type(part).__name__, self._name))
 
     @contextmanager
     def watching(self, index: int = 0) -> Iterator[None]:
@@ -169,4 +171,4 @@ class OwnPositions:
             else:
                 part.load_state_dict(state)
                 if len(_text_of(part)) > _SMALL and _state_of(part) in self._saved:
-                    logger.warning(_MAY_BE_POSITION, type(part).__name__, _EARLY, self._name)
+                    raise ConfigError(_MAY_BE_POSITION % (type(part).__name__, _EARLY, self._name))

@@ -46,6 +46,10 @@ Tensors = torch.Tensor | Sequence[torch.Tensor]
 
 DEFAULT_TIMEOUT_S = 60.0
 
+_PENDING = (
+    "collectives of the process group %s were still pending %.0f s after the group was aborted. It cannot be "
+    "connected again until they have ended, because they may still write to their tensors"
+)
 _DRAIN_S = 30.0
 """The seconds that `abort` waits for pending operations, which normally end within milliseconds."""
 
@@ -170,7 +174,7 @@ class ProcessGroup(Closing, ABC):
             split_address(str(store))
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         with self._configuring:
-            self._end_session("the process group is being reconfigured", gently=True)
+            self._make_way()
             leftovers = self._leftovers
             self._leftovers = []
             attempt = self._attempt_at(self._build, store, prefix, rank, size, timeout_s, leftovers)
@@ -219,7 +223,7 @@ class ProcessGroup(Closing, ABC):
         The previous group is freed in the background. Raise Aborted if `attempt` was discarded.
         """
         with self._configuring:
-            self._end_session("the process group is being reconfigured", gently=True)
+            self._make_way()
             with self._lock:
                 leftovers = self._leftovers
                 self._leftovers = []
@@ -244,6 +248,12 @@ class ProcessGroup(Closing, ABC):
             attempt.give_up(reason)
         self._end_session(reason)
 
+    def _make_way(self) -> None:
+        """End the current session. No other may follow while its collectives can write to their tensors."""
+        self._end_session("the process group is being reconfigured", gently=True)
+        if self._session is not None:
+            raise GroupError(_PENDING % (self, _DRAIN_S))
+
     def _end_session(self, reason: str, *, gently: bool = False) -> None:
         with self._lock:
             session = self._session
@@ -257,14 +267,9 @@ class ProcessGroup(Closing, ABC):
         # If two threads abort at once, both wait for the operations to end, and one retires the session.
         drained = gently or session.drain(_DRAIN_S)
         if not drained:
-            logger.error(
-                "collectives of the process group %s were still pending %.0f s after the group was aborted; "
-                "they may still write to their tensors",
-                self,
-                _DRAIN_S,
-            )
+            logger.error(_PENDING, self, _DRAIN_S)
         with self._lock:
-            if self._session is session:
+            if self._session is session and (drained or self._closed):
                 if drained:
                     session.hush()
                 self._session = None

@@ -63,7 +63,6 @@ from ftkit.keeper.stats import (
 )
 from ftkit.keeper.status_pipe import StatusWriter
 from ftkit.keeper.stay import StayMonitor
-from ftkit.telemetry.audible import PREFIX
 from transport.net import Peer
 from transport.threads import start_daemon
 
@@ -387,11 +386,11 @@ class Keeper:
             self._welcome()
 
     def _warn_of_doubt(self) -> None:
-        """Say in the log, the event log and the launcher's last lines that this may be another experiment."""
+        """Say in the log, in the event log and on the launcher's console that a change was accepted."""
         if self._admitted is not None and (doubt := self._admitted.doubt):
             logger.warning("%s", doubt)
             self._recorder.hear(msg.Note(time.time(), "warning", doubt, 0), 0)
-            self._launcher.remark(PREFIX + doubt)
+            self._launcher.remark(doubt)
 
     def _welcome(self) -> None:
         assert self._admitted is not None, "its key was written"

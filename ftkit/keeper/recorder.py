@@ -95,7 +95,6 @@ class Recorder:
         """The group's host, or "" if it has several."""
         self._errors: dict[int | None, str] = {}
         """The last line of each rank's traceback. The key None has the first of them."""
-        self._warnings: set[str] = set()
         self._trouble = self._failure = ""
         self._lasting: dict[type, bool] = {}
         """Whether the last `Frozen` and the last `Silence` were on."""
@@ -166,11 +165,7 @@ class Recorder:
         if note.kind == "error":
             self._errors[rank] = note.text
             self._errors.setdefault(None, note.text)
-        elif note.kind == "warning":
-            if note.text not in self._warnings:  # All ranks of a group send most warnings.
-                self._warnings.add(note.text)
-                self._add_own(note.kind, note.text, at=note.time, step=note.step)
-        elif note.replica == self._settings.replica_id:
+        elif note.kind == "warning" or note.replica == self._settings.replica_id:
             self._add_own(note.kind, note.text, at=note.time, step=note.step)
         else:
             self._add(note.kind, note.text, at=note.time, step=note.step, replica=note.replica)

@@ -31,7 +31,6 @@ from ftkit.keeper.status_pipe import (
 )
 from ftkit.launcher.outcome import KeeperView, ScriptStage
 from ftkit.launcher.saving import Saving
-from ftkit.telemetry.audible import PREFIX
 
 REPORT_AFTER_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
@@ -111,8 +110,6 @@ class StatusTracker:
         """The status of each group by name. Callers must not modify it."""
         self._first_quorum = 0
         self._remarks: set[str] = set()
-        self.warnings: dict[str, None] = {}
-        """The ranks' warnings about the result, which the last lines repeat."""
         self._quorum: QuorumFormed | None = None
         """The latest quorum."""
         self._survivors = ""
@@ -150,9 +147,6 @@ class StatusTracker:
 
     def receive(self, message: KeeperMessage | EtcdProbe | Remark, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
-        if isinstance(message, Remark) and message.text.startswith(PREFIX):
-            self.warnings[message.text] = None
-            return []
         if isinstance(message, Remark):
             is_new = message.text not in self._remarks
             self._remarks.add(message.text)

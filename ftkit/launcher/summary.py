@@ -100,10 +100,6 @@ class LaunchSummary:
             if view.failure is not None and not self._signals
         ]
 
-    def _reservation(self) -> str:
-        num = len(self._status.warnings)
-        return f", with {num} warning{'s' * (num > 1)} about the result (see above)" if num else ""
-
     def of_run(self) -> tuple[int, list[str]]:
         """Return the exit code and the last lines of `ftkit run`."""
         views = {name: self._status.view(name) for name in self._status.groups}
@@ -122,10 +118,9 @@ class LaunchSummary:
         saved = self._status.saved(is_complete=not code)
         return code, [
             *saved,
-            *self._status.warnings,
             *self._hidden_failures(),
             *self._last_exception(),
-            f"{why}{self._reservation()}; exiting with code {code}",
+            f"{why}; exiting with code {code}",
         ]
 
     def of_launch(self) -> tuple[int, list[str]]:
@@ -137,12 +132,7 @@ class LaunchSummary:
             stop = [f"all replica groups have left on request {self._status.at_end()}"]
         failed = {name: end.code for name, end in self.exits.items() if end.code}
         code, last = self._verdict_of_launch(failed, is_stopped=bool(stop))
-        return code, [
-            *stop,
-            *self._status.saved(is_complete=not (stop or failed)),
-            *self._status.warnings,
-            *last,
-        ]
+        return code, [*stop, *self._status.saved(is_complete=not (stop or failed)), *last]
 
     def _verdict_of_launch(self, failed: Mapping[str, int], *, is_stopped: bool) -> tuple[int, list[str]]:
         num = len(self.exits)
@@ -171,4 +161,4 @@ class LaunchSummary:
                 f"{len(absent)} of {num} replica groups exited without {ever}joining job {self._job}",
             ]
         groups = f"all {num} replica groups" if num > 1 else "the replica group"
-        return 0, self._hidden_failures() or [f"{groups} ended{self._reservation() or ' well'}"]
+        return 0, self._hidden_failures() or [f"{groups} ended well"]

@@ -62,6 +62,7 @@ class StrategyCollectives(Sections):
         """Stack the tensors of all replicas.
 
         In evaluation, the result holds only this replica's tensor, because each replica reads all samples.
+        Tensors of different lengths cannot be stacked, so they are joined into one as well.
         """
         refuse_group(group)
         own = (tensor if sync_grads else tensor.detach())[None]
@@ -71,10 +72,8 @@ class StrategyCollectives(Sections):
         if manager is None or not self.lightning_module.trainer.training:
             return own
         parts = gather(manager, tensor)
-        if tensor.dim():  # a replica that joined during the epoch has collected fewer rows
-            rows = min(len(part) for part in parts)
-            parts = [part[len(part) - rows :] for part in parts]
-        return torch.stack(parts)
+        is_ragged = len({part.shape[:1] for part in parts}) > 1  # A joiner has collected fewer rows.
+        return torch.cat(parts)[None] if is_ragged else torch.stack(parts)
 
     def barrier(self, name: str | None = None) -> None:
         """Wait for the other replicas.

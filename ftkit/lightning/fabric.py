@@ -306,11 +306,20 @@ class _ReplicaStrategy(CommonStrategy):
     # -- collectives -------------------------------------------------------------------------------------
 
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Reduce a small tensor over the replicas."""
+        """Reduce a small tensor over the replicas.
+
+        In evaluation, a sum counts each sample once, although each replica reads all samples.
+        """
         refuse_group(group)
         if not isinstance(tensor, torch.Tensor):
             return tensor
-        reduced = reduce(self.manager, tensor, reduce_op or "sum")
+        operation = str(reduce_op or "sum")
+        is_evaluation = not (self._prepared.is_training() or adapter_interface(self.manager).in_step)
+        if is_evaluation and operation.lower().endswith("sum"):
+            if not tensor.is_floating_point():
+                return tensor
+            operation = "mean"
+        reduced = reduce(self.manager, tensor, operation)
         self._update_rank()  # a peer may have died
         return reduced
 

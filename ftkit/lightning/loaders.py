@@ -14,16 +14,14 @@ from torch.utils.data import DistributedSampler
 from ftkit.data.batches import Batches
 from ftkit.data.drawn import Drawn
 from ftkit.data.proxy import length_of, patched
-from ftkit.data.sources.sharding import has_indices
+from ftkit.data.sources.ranks import in_turn
+from ftkit.data.sources.sharding import as_rank, has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.parts import PartRunner
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.manager import Manager, passes_of, state_of
 from ftkit.process.changes import Patch
-from ftkit.telemetry.audible import AboutResult, ResultLogger
-
-logger = ResultLogger(__name__)
 
 
 def _length(loader: Any) -> float:
@@ -58,6 +56,7 @@ class TrainingLoaders:
         A loader without a length has the value infinity.
         """
         self._next = 0
+        self._covers_ranks = False
         self.planned_batches: int | None = None
         """What `num_training_batches` would be with the expected replicas, if ftkit has changed it."""
         state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
@@ -116,6 +115,15 @@ class TrainingLoaders:
         """Return the loader with the DistributedSampler that Lightning would give it under DDP."""
         splits = self._splits and has_indices(loader) and not isinstance(loader.sampler, DistributedSampler)
         return inside.as_under_ddp(self._trainer, loader, splits=splits)
+
+    def cover_ranks(self, loader: Any, opened: ExitStack) -> None:
+        """Let `limit_val_batches` cover the batches of all of DDP's ranks, until `opened` is closed."""
+        trainer = self._trainer
+        limit = trainer.limit_val_batches
+        if isinstance(limit, int) and not self._covers_ranks and _is_divided(loader, splits=self._splits):
+            self._covers_ranks = True
+            size = trainer.strategy.distributed_sampler_kwargs["num_replicas"]
+            opened.enter_context(patched(trainer, limit_val_batches=limit * size))
 
     def reload(self, epoch: float) -> None:
         """Reload the training loaders as Lightning would at the start of `epoch`.
@@ -217,17 +225,33 @@ def whole(trainer: Any, loader: Any) -> Any:
     if not isinstance(sampler, DistributedSampler) or sampler.num_replicas == 1:
         return loader
     if type(sampler) is not DistributedSampler:
-        logger.warning(
-            AboutResult(
-                "the sampler %s gives each replica only a part of the evaluation data, so metrics may be "
-                "wrong: ftkit combines evaluation results only by averaging values logged with "
-                "sync_dist=True. Use a sampler over the whole dataset"
-            ),
-            type(sampler).__name__,
-        )
-        return loader
+        return inside.with_sampler(trainer, loader, _of_all_ranks(sampler))
     sampler = copy.copy(sampler)
     sampler.num_replicas = 1
     sampler.rank = 0
     sampler.num_samples = sampler.total_size = int(_length(sampler.dataset))
     return inside.with_sampler(trainer, loader, sampler)
+
+
+def _of_all_ranks(sampler: Any) -> list[Any]:
+    """Return the indices that a subclass of `DistributedSampler` gives to all its ranks together."""
+    shares = []
+    for rank in range(sampler.num_replicas):
+        with as_rank(sampler, rank, sampler.num_replicas):
+            shares.append([*sampler])
+    if shares[0] == shares[1] and len(shares[0]) < len(sampler.dataset):
+        raise ConfigError(
+            f"the {type(sampler).__name__} chooses one rank's part of the evaluation data in its "
+            "constructor, but each process must evaluate all of it. Create it with num_replicas=1 and rank=0"
+        )
+    return [*in_turn(shares)]
+
+
+def _is_divided(loader: Any, *, splits: bool) -> bool:
+    """Return whether each rank would read its own part of an evaluation loader under DDP."""
+    sampler = getattr(loader, "sampler", None)
+    return (
+        sampler.num_replicas > 1
+        if isinstance(sampler, DistributedSampler)
+        else splits and has_indices(loader)
+    )

@@ -38,7 +38,7 @@ def broadcast(manager: Manager, value: Any, source: int) -> Any:
         except UnsupportedState as error:
             refusals_of(manager).add(f"{_CANNOT_SEND} ({error})")
     received = [part for part in exchange(manager, data) if part]
-    return deserialize(received[0]) if received and not data else value
+    return deserialize(received[0]) if received and received[0] != data else value
 
 
 def broadcast_in_setup(manager: Manager, value: Any, *, is_source: bool) -> Any:

@@ -12,7 +12,7 @@ from base64 import b85decode, b85encode
 from collections.abc import Callable
 from typing import Any
 
-from ftkit.errors import Overtaken
+from ftkit.errors import ConfigError, Overtaken
 from ftkit.runtime.state.values import deserialize, serialize
 
 logger = logging.getLogger(__name__)
@@ -27,8 +27,8 @@ _MOST_BYTES = 100_000
 Each replica stores these results in etcd for the others to read. Larger results are not stored.
 """
 _NO_RESULTS = (
-    "the peers have not published the results of that fit, for example because they exceed %d bytes. On this "
-    "replica, the Trainer's metrics, step count and best checkpoint are those from before the fit"
+    "this replica has restarted after a fit, whose metrics and best checkpoint the peers have not published, "
+    f"for example because they exceed {_MOST_BYTES} bytes. Log fewer metrics, or run each fit in its own job"
 )
 
 
@@ -69,9 +69,9 @@ class SkippingLauncher:
             )
             text = error.user_data.get(_NAME)
             theirs = [] if text is None else deserialize(b85decode(text))
-            fits.append(theirs[len(fits)] if len(fits) < len(theirs) else None)
-            if fits[-1] is None:
-                logger.warning(_NO_RESULTS, _MOST_BYTES)
+            if len(theirs) <= len(fits):
+                raise ConfigError(_NO_RESULTS) from error
+            fits.append(theirs[len(fits)])
             self._load(fits[-1])
             raise self._stop from error
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -24,9 +25,8 @@ from ftkit.preparation.torch_inside import host_copy, remember_members
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 _warn_once = cache(logger.warning)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")

@@ -7,6 +7,7 @@ whether to repeat, and undoes the attempt.
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -33,9 +34,8 @@ from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
 from ftkit.runtime.state.torch_inside import uncompiled
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class _NotCommitted(BaseException):
@@ -367,9 +367,7 @@ class Steps(CommonStrategy):
         undone.
         """
         logger.warning(
-            AboutResult(
-                "skipping one update of the optimizer %s, because the step failed and cannot be repeated"
-            ),
+            "skipping one update of the optimizer %s, because the step failed and cannot be repeated",
             type(optimizer).__name__,
         )
         self._failed += [_save_schedule(s) for s in self._schedulers() if s.optimizer is optimizer]

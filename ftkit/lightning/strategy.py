@@ -95,8 +95,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self.global_rank = 1
         self.world_size = 2
         tell_rank(self.global_rank)
-        if state is not None:
-            load_place(self._trainer, state)
+        load_place(self._trainer, state)
 
     def setup_environment(self) -> None:
         """Check the Trainer's options and create the manager, which the data loaders need."""
@@ -223,7 +222,10 @@ class ReplicaStrategy(Steps, StrategyCollectives):
     def process_dataloader(self, dataloader: Any) -> Any:
         """Split a training loader across the replicas. Make an evaluation loader cover its whole dataset."""
         trainer = self._trainer
-        if trainer.state.fn != "fit" or not trainer.training or self.manager is None:
+        is_fit = trainer.state.fn == "fit" and self.manager is not None
+        if is_fit and not trainer.training:
+            self.loaders.cover_ranks(dataloader, self._until_teardown)
+        if not (is_fit and trainer.training):
             return dataloader if trainer.predicting else whole(trainer, dataloader)
         batches = self.loaders.process(dataloader)
         if self.joined:  # a reloaded loader may have a new dataset

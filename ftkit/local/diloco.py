@@ -9,6 +9,7 @@ between replicas runs on a background thread (`ftkit.local.round_thread`).
 from __future__ import annotations
 
 import copy
+import logging
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -39,9 +40,8 @@ from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.checks.restore_check import StateProbe
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import can_be_sent, reshard
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 InnerOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 OuterOptimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -28,11 +29,10 @@ from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
 T = TypeVar("T")
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _IDLE_LIMIT = 100
 """How many iterations of `steps` in a row may end without `optimizer.step()`."""
@@ -42,23 +42,23 @@ _NO_UPDATE = (
     "advance. To accumulate gradients, run all micro-batches of a step in an inner loop. To skip a batch "
     'that depends on the step number, use manager.steps(n, count="iterations")'
 )
-_SEVERAL_UPDATES = AboutResult(
-    "the body of manager.steps(n) has made %d steps, so it runs fewer than n times. To run n times, it "
+_SEVERAL_UPDATES = (
+    "the body of manager.steps(n) makes several steps, so it would run fewer than n times. It "
     'must step the optimizer once, or the loop must be manager.steps(n, count="iterations")'
 )
-_NO_POSITION = AboutResult(
+_NO_POSITION = (
     "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
     "in the middle of it. Prepare the DataLoader, or count the steps with manager.steps()"
 )
-_SAVED_EARLY = AboutResult(
+_SAVED_EARLY = (
     "the script has changed a scheduler or a dict after save_checkpoint(), and a resume from that checkpoint "
     "would skip the change. Call save_checkpoint() last in the epoch"
 )
-_SAVED_AFTER_BREAK = AboutResult(
+_SAVED_AFTER_BREAK = (
     "save_checkpoint() has followed a `break` from the data loop, so a resume from that checkpoint would "
     "continue that loop and repeat the code after it. Shorten the epoch with the loader's sampler instead"
 )
-_BREAK_IN_FAILED_STEP = AboutResult(
+_BREAK_IN_FAILED_STEP = (
     "the script has left its loop in a failed step, in which average_metrics returns this replica's own "
     "values. To stop early, break after optimizer.step(), and only if optimizer.committed is true"
 )
@@ -66,11 +66,11 @@ _REPEATS_END = (
     "the checkpoint was written at the end of epoch %d, so the data loop runs for one batch that is not "
     "committed, and the code after it runs again"
 )
-_READ_EARLY = AboutResult(
+_READ_EARLY = (
     "current_step() was last read before this replica joined, and the job was already at step %d. If the "
     "loop counts from that value, use `for step in manager.steps(n)`, or call manager.join() first"
 )
-_WENT_BACK = AboutResult(
+_WENT_BACK = (
     "the script has loaded a state after %d %s, but the job's state after %d has replaced it. To continue "
     "from the script's state, stop all replicas, load it on each, and use a new checkpoint_dir"
 )
@@ -225,6 +225,8 @@ class Loops(Feature):
                     if script.stage > Stage.HEAD:  # The head may go on after it has looked at a batch.
                         body.enter_context(without_new_groups(self._state, only_known=True))
                     body.callback(self._repeats.close)
+                    body.callback(self._step.head_answers.end)
+                    self._step.head_answers.begin(script.epoch)
                     self._carry_out(script.begin_epoch())
                     self.begin_head(script.epoch, is_repeated=script.stage > Stage.HEAD)
                     yield script.epoch
@@ -263,7 +265,7 @@ class Loops(Feature):
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
                 if self.script.num_commits > before + 1:
-                    self.warn(_SEVERAL_UPDATES, self.script.num_commits - before)
+                    self._step.refusals.add(_SEVERAL_UPDATES)
 
     def count_iterations(self, number: int) -> Iterator[int]:
         """Join the job, and yield the number of each iteration until `number` iterations are committed.
@@ -333,7 +335,7 @@ class Loops(Feature):
                 if script.exit is Exit.ALONE and not driver.closed:
                     self._lone_exit.watch(script.num_loops_left)
                 elif is_closed and self._step.lacks_averages and not driver.closed:
-                    self.warn(_BREAK_IN_FAILED_STEP)
+                    self._step.refusals.add(_BREAK_IN_FAILED_STEP)
         if is_outermost:
             if self._is_rehearsal:  # The rest of the script must not run on a copy.
                 self._join(lambda: driver.join(may_rehearse=False))
@@ -424,6 +426,7 @@ class Loops(Feature):
         return True
 
     def _end_data(self, name: str) -> None:
+        self._step.head_answers.end()
         self._carry_out(self.script.take_back())
         actions = self.script.end_data(name, is_rehearsal=self._is_rehearsal)
         self._carry_out(actions)

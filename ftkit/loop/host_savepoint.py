@@ -16,6 +16,7 @@ of the others on the current stream. On another stream, they would race with the
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -30,18 +31,17 @@ from ftkit.checkpoint.share import CHUNK_BYTES, identity
 from ftkit.loop.savepoint import Savepoint, overwrite
 from ftkit.runtime.state.digest import QueuedSums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.boxes import Box, pieces
 from transport.state.staging import wait_for_device
 from transport.state.tensors import is_ordinary
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 DEVICE_BYTES = 64 << 20
 """How much of its large tensors a recurring savepoint keeps on the GPU."""
 _LARGE = 1 << 14
 """The number of elements from which a checksum is cheaper than a copy."""
-_NOT_UNDONE = AboutResult(
+_NOT_UNDONE = (
     "an iteration that must be repeated has written to %d tensors that had been constant. ftkit had no "
     "earlier copy of them, so that write stays. From now on, it copies them in time"
 )

@@ -30,13 +30,12 @@ from ftkit.runtime.state.objects import PlainDict, load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, parameters_of
 from ftkit.runtime.state.tree import tensors_in
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult
 
 FIRST_BATCH_BYTES = 2**30
 """The largest savepoint that a job's first batch gets in case it needs one. It counts all shards."""
 _BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 _LOST_BATCH = "a replica has left between two updates on its batch, so the iteration is repeated"
-_NOT_REPEATED = AboutResult(
+_NOT_REPEATED = (
     "a fault has interrupted an iteration with several updates, and ftkit had no savepoint from which to "
     "repeat it. Some of its samples are trained more or less often than the others (docs/loops.md)"
 )

@@ -6,6 +6,7 @@ a parameter group, prune a layer or reset an optimizer. The state is kept in hos
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,14 +21,13 @@ from ftkit.runtime.state.digest import plain_tensors, sketch
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.tree import tensors_in
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 MOST_BYTES = 2**31
 """How many bytes of tensors are copied, smallest first. All ranks of a host copy at the same time."""
 
-_TOO_LARGE = AboutResult(
+_TOO_LARGE = (
     "the script has changed its weights or other large tensors at the head of an epoch that had already "
     "begun, and the state is too large to undo that. Record the change in a dict in `state`, and skip it then"
 )

@@ -7,6 +7,7 @@ values of any size and depth. It warns once about each type of value that it can
 from __future__ import annotations
 
 import copy
+import logging
 import math
 import sys
 from collections import deque
@@ -23,14 +24,13 @@ import torch
 from ftkit.checkpoint.torch_inside import version_of
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
 from ftkit.runtime.state.torch_inside import is_taken_back
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
 """The most frequent immutable types. A container of nothing else is copied without a loop in Python."""
 CONTAINERS = (dict, list, deque, set, bytearray)
-_UNKNOWN = AboutResult(
+_UNKNOWN = (
     "the state holds a value of the type %s, which ftkit cannot restore after a failed step. Use numbers, "
     "tensors, arrays, lists and dicts, and give a model or a generator its own name in `state`"
 )

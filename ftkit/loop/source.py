@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol, TypeVar
 
-from ftkit.telemetry.audible import AboutResult
-
 T_co = TypeVar("T_co", covariant=True)
 
-UNTRAINED = AboutResult(
+UNTRAINED = (
     "the job has ended with %s UNTRAINED, because replicas were absent, the batch has shrunk, and each epoch "
     "keeps its len(loader) steps. To train on every sample, use the planned batch (docs/planned-batch.md)"
 )

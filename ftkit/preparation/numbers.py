@@ -33,7 +33,7 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
     else:
         values = [1.0, *own.flatten().tolist()]
         with adapter_interface(manager).channel() as channel:
-            count, *sums = channel.totals(values) or _alone(manager, values)
+            count, *sums = channel.settle("sum", channel.totals(values)) or _alone(manager, values)
         factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor
     dtype = tensor.dtype if tensor.is_floating_point() or kind in ("sum", "max", "min") else torch.float32
@@ -77,6 +77,8 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
     Replicas that do not answer are left out. As after `Channel.totals`, a later death repeats the step.
     """
     found = try_exchange(manager, payload)
+    with adapter_interface(manager).channel() as channel:
+        found = channel.settle("gather", found)
     return found or (_alone(manager, [payload]) if payload else [payload])  # An empty one is only a barrier.
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -25,15 +26,14 @@ from ftkit.loop.small_state import is_scheduler
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.preparation.metrics import SharedMetric, metrics_in
 from ftkit.preparation.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_OWN_LOOP = AboutResult(
+_OWN_LOOP = (
     "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "
     "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
 )
-_OPEN_STEP = AboutResult(
+_OPEN_STEP = (
     "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
     "len(loader) batches in it. If the script is meant to step after the last batch, test "
     "`loader.is_at_end` instead of `i + 1 == len(loader)`"
@@ -48,7 +48,7 @@ _LATE_OPTIMIZER = (
     "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
     "optimizer.state.clear() instead of creating a new one"
 )
-_OWN_METRIC = AboutResult(
+_OWN_METRIC = (
     "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
     "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
 )
@@ -56,10 +56,6 @@ _HOLDER = (
     "ftkit.prepare cannot take a {holder}, but that object holds {kind}. Prepare that part with "
     "`holder.{name} = ftkit.prepare(manager, holder.{name})`. If the {holder} has further state, also pass "
     "it as Manager(state=...)"
-)
-_OLD_LENGTH = AboutResult(
-    "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
-    "epoch; prepare the loader first, and then build the scheduler from its length"
 )
 
 _PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.WeakKeyDictionary()
@@ -135,9 +131,8 @@ def prepare(
     * If a subclass of `DistributedSampler` has its own `__iter__`, ftkit runs that method once for each
       planned rank.
     * Such a subclass may fix its sizes in its constructor, as many bucket samplers do. If you have created it
-      with `num_replicas=1`, ftkit cannot reproduce DDP's batches. It warns, and gives the sampler's own
-      batches to the ranks in turn. If the sampler reads `self.rank` in `__iter__`, pass
-      `num_replicas=manager.planned_world_size, rank=0` to get DDP's batches.
+      with `num_replicas=1`, ftkit cannot reproduce DDP's batches, and refuses it. If the sampler reads
+      `self.rank` in `__iter__`, pass `num_replicas=manager.planned_world_size, rank=0`.
 
     **Less common loaders.**
 
@@ -199,7 +194,7 @@ def prepare(
         raise ConfigError("the option `divided` is for a loader, but no unprepared loader was passed")
     for before, loader in zip(objects, found, strict=True):
         if isinstance(loader, _Loader) and any(map(is_scheduler, objects)):
-            _check_lengths(filter(is_scheduler, objects), length_of(before), length_of(loader))
+            loader.note_whole_length(length_of(before) or 0, [*filter(is_scheduler, objects)])
     return found[0] if len(found) == 1 else tuple(found)
 
 
@@ -317,18 +312,6 @@ def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any])
     if manager.settings.replicated_ranks is None:
         adapter_interface(manager).replicate_ranks()
     return DistributedDataParallel(manager, model, **ddp_options)
-
-
-def _check_lengths(schedulers: Iterable[Any], before: int | None, after: int | None) -> None:
-    """Warn if a schedule seems to be computed from the loader's length for one replica group."""
-    if before and after and before != after:
-        for scheduler in schedulers:
-            arguments = dict(vars(scheduler))
-            for function in arguments.get("lr_lambdas", ()):
-                arguments |= getattr(function, "keywords", {})
-            for name in ("T_max", "total_steps", "total_iters", "num_training_steps", "t_initial"):
-                if isinstance(value := arguments.get(name), int) and before and value % before == 0 < value:
-                    logger.warning(_OLD_LENGTH, name, value, before, after)
 
 
 class _Plain(Prepared):

@@ -36,14 +36,14 @@ from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refus
 from ftkit.preparation.attributes import ModelAttributes
 from ftkit.preparation.parts.running import Parts, expect_parts
 from ftkit.preparation.parts.traces import Traces
+from ftkit.preparation.schedule_length import check_schedules
 from ftkit.preparation.torch_inside import device_of
 from ftkit.preparation.unprepared import OptimizerCheck
 from ftkit.preparation.unread import UnreadLoaders
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.optimizer_state import is_zero
-from ftkit.telemetry.audible import AboutResult
 
-_NO_LENGTH = AboutResult(
+_NO_LENGTH = (
     "replicas are absent, so this epoch takes more steps than planned. The loader has no length, so ftkit "
     "cannot end the epoch earlier. If a scheduler steps with each batch, limit the loop with "
     "manager.steps(n), or make the schedule constant after its end"
@@ -55,10 +55,6 @@ _NESTED = (
 _OTHER_EPOCH = (
     "the script trains on a loader that it has prepared after the job began, but not in this epoch, so a "
     "restarted replica would not have it. Prepare the loader before the loop, or in each epoch of epochs()"
-)
-_WHOLE_LENGTH = AboutResult(
-    "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
-    "If the schedule depends on that length, read it right after preparing the loader"
 )
 
 
@@ -395,6 +391,7 @@ class PreparedLoader(LoaderProxy):
             )
             self._source = _TrainingBatches(prepared, self._batches, name, features)
             prepared.manager.on_commit(self._note_commit)
+            prepared.manager.on_vote(self._check_schedules)
             prepared.manager.on_abort(self._note_abort)
         self._loader = real_loader(self._batches)
         redirect_state(loader, self._batches, runtime.in_state_callback)
@@ -410,8 +407,8 @@ class PreparedLoader(LoaderProxy):
         self._has_trained = self._has_ever_evaluated = False
         self._has_evaluated = False
         """Whether the latest pass yielded all batches, or is doing so."""
-        self._whole_length = 0
-        """The number of all batches, if `len()` has returned it."""
+        self._read_whole: tuple[int, list[Any] | None] | None = None
+        """The number of all batches if the script has seen it, and the schedulers that it may have sized."""
         passes_of(prepared.manager).note_loop()
         self._is_of_epoch = runtime.joined
         if not self._is_of_epoch:
@@ -440,13 +437,22 @@ class PreparedLoader(LoaderProxy):
         """How many batches the job has skipped for good."""
         return self._batches.num_skipped
 
+    def note_whole_length(self, length: int, schedulers: list[Any] | None) -> None:
+        """Record that the script may have sized these schedulers, or any, by the number of all batches."""
+        self._read_whole = length, schedulers
+
+    def _check_schedules(self) -> None:
+        if self._read_whole is not None and self._has_trained and self._batches.index:
+            whole, schedulers = self._read_whole
+            self._read_whole = None
+            schedulers = schedulers or self._loops.small.schedules()
+            check_schedules(self._prepared.manager, schedulers, whole, length_of(self._batches) or whole)
+
     def _note_commit(self) -> None:
         if self._is_open and not self._has_trained:
             self._has_trained = self._prepared.has_trained = True
             if self._is_of_epoch:
                 self._prepared.unread.stop()
-            if self._whole_length and self._whole_length != len(self._batches):
-                self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
             self._loops.script.commit_last_batch(self._source.name)
 
@@ -483,8 +489,10 @@ class PreparedLoader(LoaderProxy):
         ):
             return len(self._batches)
         with unsharded(inner_loader(self._loader)):
-            self._whole_length = len(inner_loader(self._loader))
-        return self._whole_length
+            length = len(inner_loader(self._loader))
+        if not self._has_trained:
+            self.note_whole_length(length, None)
+        return length
 
     def _evaluate(self) -> Iterator[Any]:
         self._prepared.is_dealing = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
 
 import torch
@@ -10,9 +11,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, adapter_interface, refusals_of, state_of, undo_at_shutdown
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _UNPREPARED = (
     "the optimizer %s updates a prepared model, but is not prepared itself, so its updates are not protected "
@@ -57,7 +57,7 @@ class OptimizerCheck:
             if set(parameters_of(optimizer)).isdisjoint(state_of(manager).optimized()):
                 refusals_of(manager).add(_UNPREPARED % type(optimizer).__name__)
             else:
-                logger.warning(AboutResult(_UNPREPARED), type(optimizer).__name__)
+                logger.warning(_UNPREPARED, type(optimizer).__name__)
             self._named[runtime.current_step()] = type(optimizer).__name__
 
     def end_epoch(self) -> None:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from ftkit.runtime.activity.loading import latest_source
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.passes import Passes
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _SOON = 8
 """After this many steps, a script should have trained on one of its prepared loaders."""
 _LATE = 1000
 """After this many steps, it should have read each of its training loaders."""
 
-_UNREAD = AboutResult(
+_UNREAD = (
     "the loop has made %d steps without reading the prepared loader %r. If it trains on the original loader, "
     "ftkit neither divides that data nor restores its position. Use the loader that prepare() has returned"
 )

@@ -78,7 +78,6 @@ from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.features.arbiter import Arbiter
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
-from ftkit.runtime.features.result_warnings import ResultWarnings
 from ftkit.runtime.features.retuning import Retuning
 from ftkit.runtime.features.trained_weights import TrainedWeights
 from ftkit.runtime.features.unused_gradients import UnusedGradients
@@ -351,7 +350,6 @@ class Engine:
             features.add(RankCheck(num_ranks, self._unsharded_weights, step.refusals.add))
         self._final_state = FinalState(step, self.state, self.writer, self.checkpoints, self._weights)
         features.add(self._final_state)
-        features.add(ResultWarnings(step.quorums.log_event, self.opened))
 
     def _unsharded_weights(self) -> list[torch.Tensor]:
         is_pipeline = any(replica.pipeline is not None for replica in self.step.passes.replicas)

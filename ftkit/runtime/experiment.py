@@ -40,7 +40,7 @@ from ftkit.config.run import (
     submission_of,
     torchrun_folder,
 )
-from ftkit.config.secrecy import attach_secrets, is_credential, may_hold_secret, stored_hash
+from ftkit.config.secrecy import attach_secrets, file_hash, is_credential, may_hold_secret, stored_hash
 from ftkit.core.experiment import DIRECTORY, REVISION, Experiment, short_hash
 from ftkit.errors import StorageError
 from ftkit.process.start_folder import start_folders
@@ -124,7 +124,7 @@ def _with_command(own: Experiment, settings: Settings) -> Experiment:
     files = _read_files(start_folders())
     facts = _facts(settings, attach_secrets(arguments), files)
     hashes = hash_own_files(files.get(escape_path(Path(script).name), (0, b""))[1])
-    hashes |= {path: short_hash(found) for path, found in files.items() if not _is_output(path)}
+    hashes |= {path: file_hash(path, *found) for path, found in files.items() if not _is_output(path)}
     command = [Path(script).name, *arguments, settings.checkpoint_dir]
     # ftkit 0.8 has looked only in the current folder, and has kept only the last of two files with one name.
     by_name = {Path(path).name: found for path, found in _read_files([Path()]).items()}

@@ -16,7 +16,7 @@ from types import ModuleType
 
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
 from ftkit.config.paths import escape_path
-from ftkit.core.experiment import short_hash
+from ftkit.config.secrecy import file_hash
 from ftkit.errors import StorageError
 from ftkit.process.start_folder import start_folders
 
@@ -85,7 +85,7 @@ def _of_hydra() -> dict[str, Path]:
 
 def _hash(path: Path) -> str:
     with suppress(OSError), path.open("rb") as file:
-        return short_hash((path.stat().st_size, file.read(READ_BYTES)))
+        return file_hash(path.name, path.stat().st_size, file.read(READ_BYTES))
     return ""
 
 

@@ -26,7 +26,7 @@ from ftkit.groups.store import RendezvousStore, split_address
 from ftkit.groups.torch_inside import Store, TCPStore
 from ftkit.groups.work import FailedWork
 from ftkit.runtime.state.tree import tensors_in
-from ftkit.torchft.overrides import warn_of_overrides
+from ftkit.torchft.overrides import refuse_overrides
 
 _MINUTE = timedelta(seconds=60)
 
@@ -379,7 +379,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
 def give_to(manager: Owner, group: object) -> None:
     """Tell one of torchft's groups, and the groups that it wraps, which manager configures them."""
     while isinstance(group, ProcessGroupWrapper):
-        warn_of_overrides(group, "its manager uses the connections directly")
+        refuse_overrides(group, "its manager uses the connections directly")
         group._manager = manager
         group = group.parent
 

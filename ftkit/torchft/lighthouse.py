@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import weakref
 from contextlib import ExitStack
@@ -10,9 +11,8 @@ from urllib.parse import urlencode
 from ftkit.config import child_environment
 from ftkit.config.values import is_loopback
 from ftkit.etcd.embedded import Embedded
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class LighthouseServer:

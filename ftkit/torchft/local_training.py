@@ -16,7 +16,7 @@ from typing import Any
 from ftkit.errors import AlreadyFinished, ConfigError
 from ftkit.local import diloco, local_sgd
 from ftkit.manager import Manager, register_with_job, state_of
-from ftkit.torchft.overrides import warn_of_overrides
+from ftkit.torchft.overrides import refuse_overrides
 from ftkit.torchft.switched_manager import Manager as SwitchedManager
 
 _OWN_WAY = "its local training runs the rounds on a thread of its own"
@@ -53,8 +53,8 @@ class _JoinsInFirstStep(diloco.DiLoCo):
     def __enter__(self) -> Any:
         if self._begun or self._is_pending:
             return super().__enter__()
-        warn_of_overrides(self, _OWN_WAY, "sync")
-        warn_of_overrides(self._manager, _OWN_WAY, "allreduce should_commit start_quorum")
+        refuse_overrides(self, _OWN_WAY, "sync")
+        refuse_overrides(self._manager, _OWN_WAY, "allreduce should_commit start_quorum")
         self._is_pending = True
         if isinstance(self._manager, SwitchedManager):
             self._manager.follow(self)

@@ -1,14 +1,12 @@
-"""Warn of the methods of a program's subclasses that torchft would call, and that ftkit does not."""
+"""Refuse the methods of a program's subclasses that torchft would call, and that ftkit does not."""
 
 from __future__ import annotations
 
-from ftkit.telemetry.audible import AboutResult, ResultLogger
+from ftkit.errors import ConfigError
 
-logger = ResultLogger(__name__)
-
-_IGNORED = AboutResult(
-    "%s overrides %s, which ftkit does not call as torchft does, because %s. The result may therefore differ "
-    "from torchft's (docs/torchft.md)"
+_IGNORED = (
+    "%s overrides %s, which ftkit does not call as torchft does, because %s. Move that code into the "
+    "training loop (docs/torchft.md#programs-that-need-an-edit)"
 )
 _PRIVATE = (
     "_allreduce_bucketized _apply_pending_state_dict _async_quorum _average _comm_hook _create_pg "
@@ -19,8 +17,8 @@ _PRIVATE = (
 """The private methods of torchft's classes that subclasses replace. ftkit calls none of them."""
 
 
-def warn_of_overrides(given: object, why: str, public: str | None = None) -> None:
-    """Name the methods that the program has replaced in an object's class, or in the object itself.
+def refuse_overrides(given: object, why: str, public: str | None = None) -> None:
+    """Refuse the methods that the program has replaced in an object's class, or in the object itself.
 
     `public` lists the public methods that ftkit bypasses, by default all.
     """
@@ -35,7 +33,7 @@ def warn_of_overrides(given: object, why: str, public: str | None = None) -> Non
         return hasattr(library, name) if public is None else name in public.split()
 
     if names := sorted(filter(is_bypassed, methods)):
-        logger.warning(_IGNORED, type(given).__name__, ", ".join(names), why)
+        raise ConfigError(_IGNORED % (type(given).__name__, ", ".join(names), why))
 
 
 def _is_library(kind: type) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from datetime import timedelta
@@ -24,24 +25,23 @@ from ftkit.manager import (
 )
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.torchft.arguments import NOT_NEEDED, ignored_variables, keywords, translate
 from ftkit.torchft.groups import give_to, unwrapped
-from ftkit.torchft.overrides import warn_of_overrides
+from ftkit.torchft.overrides import refuse_overrides
 from ftkit.torchft.store import meet_at_store
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 GROUPS = "parameter groups"
 """The name of the state that the switch's optimizer registers for itself."""
 
-_NO_STATE = AboutResult(
+_NO_STATE = (
     "this replica had to receive its peers' state, but the script has registered none, so the replicas may "
     "now train different weights. Pass load_state_dict and state_dict to the Manager, or call "
     "register_state_dict_fn; torchtitan does so only if its checkpoints are enabled"
 )
-_JOINED_ANYWAY = AboutResult(
+_JOINED_ANYWAY = (
     "a replica has joined in start_quorum(shrink_only=True), which torchft never allows. ftkit agrees on a "
     "join in the vote before it, so pass shrink_only one step earlier"
 )
@@ -63,6 +63,11 @@ class Manager(ours.Manager):
         settings = translate(first, given, is_switched=self._is_switched)
         group = settings.get("pg")
         self._group = settings["pg"] = unwrapped(group)
+        if self._group is not None:
+            refuse_overrides(self._group, "its manager also sums with other collectives", "allreduce")
+        if isinstance(settings.get("transport"), str):
+            refuse_overrides(settings["transport"], "its manager has a transport of its own")
+        refuse_overrides(self, "its manager is built differently", "")
         self._has_lent_group = False
         self._voters: Sequence[str] = ()
         with meet_at_store(settings) as address:
@@ -82,11 +87,6 @@ class Manager(ours.Manager):
         for message in ignored_variables(is_switched=self._is_switched):
             self._warn(message)
         give_to(self, group)
-        if self._group is not None:
-            warn_of_overrides(self._group, "its manager also sums with other collectives", "allreduce")
-        if isinstance(settings.get("transport"), str):
-            warn_of_overrides(settings["transport"], "its manager has a transport of its own")
-        warn_of_overrides(self, "its manager is built differently", "")
         self.on_heal(self._check_state)
         self.on_vote(self._confirm_group)
         self.on_abort(self._take_group_back)

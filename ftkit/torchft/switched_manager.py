@@ -8,20 +8,18 @@ from typing import Any, Protocol
 import torch
 
 from ftkit.algorithms.ddp import DistributedDataParallel
-from ftkit.errors import AlreadyFinished, ConfigError
+from ftkit.errors import AlreadyFinished, ConfigError, FtkitError
 from ftkit.manager import passes_of, restricted, state_of, undo_at_shutdown, wrapper_interface
 from ftkit.runtime.state.optimizer_state import members_of, prepare_optimizer_state
-from ftkit.telemetry.audible import AboutResult
 from ftkit.torchft import replica
 from ftkit.torchft.arguments import by_keyword
 from ftkit.torchft.order import EarlyForward, Rotation, Votes
 
-_STALE = AboutResult(
-    "a forward pass ran before start_quorum(), in which this replica then received its peers' state. torchft "
-    "would drop that pass's gradients, but with ftkit a backward pass fails, or uses the old weights. Call "
-    "start_quorum() before the forward pass, or use torchft's Optimizer or DistributedDataParallel"
+_STALE = (
+    "a forward pass ran before start_quorum(), in which this replica then received its peers' state. Its "
+    "gradients may belong to the old weights, so this step is not committed"
 )
-_BETWEEN_VOTES = AboutResult(
+_BETWEEN_VOTES = (
     "the replicas have changed between two votes that follow one start_quorum(), which torchft never does; "
     "the later vote may fail, so that only some of this iteration's updates are applied"
 )
@@ -57,7 +55,7 @@ class Manager(replica.Manager):
         self._votes = Votes()
         self._rotation = Rotation()
         self._local: LocalTraining | None = None
-        self._is_forward_early = False
+        self._is_forward_early = self._has_stale_pass = False
         self._heals_later = by_keyword(first, given).get("use_async_quorum", True)
         """Whether torchft would load a peer's state only in the vote. Otherwise it does so as ftkit does."""
         self._early_forward = EarlyForward(self._before_forward)
@@ -109,7 +107,7 @@ class Manager(replica.Manager):
 
     def _check_order(self) -> None:
         if self._is_forward_early and self._heals_later and not self._optimizers:
-            self._warn(_STALE)
+            self._has_stale_pass = True
 
     def start_step(self) -> int:
         """Begin a training step, unless one is running."""
@@ -132,6 +130,9 @@ class Manager(replica.Manager):
         if self._local is not None and self._local.meet():
             self._local.vote()
             return True
+        if self._has_stale_pass:
+            self._has_stale_pass = False
+            self.report_error(FtkitError(_STALE))
         before = self.members() if self._votes.num_cast and self.quorum_id else None
         if not self._votes.cast(len(self._optimizers)):
             self._refuse_joins()
@@ -148,7 +149,7 @@ class Manager(replica.Manager):
             number = re.search(r"\d+$", self.replica_id)
             if number and int(number[0]) < self.settings.max_replicas:
                 raise ConfigError(_NO_SPARE_IN_TORCHFT) from None
-            self._warn(AboutResult(_SPARE))
+            self._warn(_SPARE)
 
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the current step, or 0 before the first one."""

@@ -14,7 +14,7 @@ from ftkit.algorithms import ddp, optimizer
 from ftkit.errors import ConfigError
 from ftkit.torchft.arguments import keywords
 from ftkit.torchft.managed import ManagedProcessGroup
-from ftkit.torchft.overrides import warn_of_overrides
+from ftkit.torchft.overrides import refuse_overrides
 from ftkit.torchft.replica import Manager
 
 logger = logging.getLogger(__name__)
@@ -44,8 +44,8 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
     def __init__(self, manager: ours.Manager, module: torch.nn.Module, **options: Any) -> None:
         """Wrap a module."""
         super().__init__(manager, module, **{"find_unused_parameters": True} | options)
-        warn_of_overrides(self, _OWN_WAY, "")
-        warn_of_overrides(manager, _OWN_WAY, "allreduce")
+        refuse_overrides(self, _OWN_WAY, "")
+        refuse_overrides(manager, _OWN_WAY, "allreduce")
         if isinstance(manager, Manager):
             self.process_group = cast(Any, ManagedProcessGroup(manager))
 

@@ -32,7 +32,6 @@ from ftkit.preparation.prepared import place_of, replicate_model
 from ftkit.preparation.saving import LoadFailure
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.registry import reshard
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -43,7 +42,7 @@ from ftkit.transformers.loggers import Loggers
 from ftkit.transformers.main_process import MainProcess
 from ftkit.transformers.state import TrainerParts
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _TRAINER_LOG = logging.getLogger("transformers.trainer")
 
@@ -308,6 +307,10 @@ class TrainCall:
         if not self._loader.runner.shares_logs:  # Otherwise the parts have counted their tokens.
             method(inputs if repeated is None else repeated)
 
+    def count_operations(self, method: Method, inputs: Any) -> Any:
+        """Estimate the work of all planned replicas on a draw. The Trainer adds up only a group's ranks."""
+        return method(inputs) * self._manager.planned_replicas()
+
     def check_committed(self) -> None:
         """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""
         if not self._runtime.is_committing:
@@ -527,6 +530,7 @@ WRAPPED: dict[str, Method] = {
     "evaluate": TrainCall.evaluate,
     "predict": TrainCall.evaluate,
     "log": TrainCall.log,
+    "floating_point_ops": TrainCall.count_operations,
     inside.COUNT_ITEMS: TrainCall.count_items,
     inside.COUNT_TOKENS: TrainCall.track_tokens,
     inside.LOAD_BEST_MODEL: TrainCall.load_best_model,
@@ -556,10 +560,8 @@ def warn_of_passes(epochs: float, replicas: int, planned: int) -> bool:
     """
     if replicas > planned:
         logger.warning(
-            AboutResult(
-                "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
-                "passes over the data. Set expected_replicas=%d, or train for fewer epochs"
-            ),
+            "%d replicas are training, but an epoch is sized for %d, so num_train_epochs=%g makes %.3g "
+            "passes over the data. Set expected_replicas=%d, or train for fewer epochs",
             replicas,
             planned,
             epochs,

@@ -31,7 +31,6 @@ LOCAL_ATTRIBUTES = frozenset(
         "_initial_global_step",
         "_total_loss_scalar",
         "_tr_loss",
-        "current_flos",
         "current_gradient_accumulation_steps",
     }
 )

@@ -14,7 +14,7 @@ from torch import nn
 
 import ftkit
 from ftkit.algorithms import buffer_table, buffers
-from ftkit.errors import StateDiffers
+from ftkit.errors import ConfigError, StateDiffers
 from ftkit.manager import passes_of, state_of
 from ftkit.runtime.state.registry import STRUCTURE
 from ftkit.runtime.state.tree import tensors_in
@@ -455,15 +455,16 @@ def test_a_late_change_of_a_buffer_is_undone_or_reported(size, caplog):
     assert (model.count[0] == 2) == ("made it: count" in caplog.text) == (size == 5000)
 
 
-def test_a_write_that_only_the_periodic_check_finds_is_reported(replicas, caplog, monkeypatch):
+@pytest.mark.parametrize("differs", [False, True])
+def test_a_write_that_only_the_periodic_check_finds_is_refused_if_it_differs(replicas, monkeypatch, differs):
     monkeypatch.setattr(buffers, "REVIEW_EVERY", 4)
 
     def train(manager, rank):
         ddp, optimizer = prepare(manager, Centered())
         for step in manager.steps(5):
             ddp(data(rank, step)).backward()
-            ddp.module.table.data[-1] += (step == 3) * rank
+            ddp.module.table.data[-1] += (step == 3) * (1 + rank * differs)
             optimizer.step()
 
-    replicas(2, train, **PATIENT)
-    assert caplog.text.count("instead: ") == caplog.text.count("instead: table") == 1
+    with pytest.raises(ConfigError, match="between the replicas: table") if differs else nullcontext():
+        replicas(2, train, **PATIENT)

@@ -210,3 +210,32 @@ def test_a_trainer_divides_a_share_again_only_where_it_would_under_ddp_and_says_
         "covered 8 samples at most, but the script's own 2 loaders would yield 16",
     ):
         assert (words in ranks[0].stderr()) == (way == "prepares")
+
+
+OWN_HEADS = """
+import json, os, torch, ftkit
+
+head = torch.nn.Linear(1, 1)
+own = torch.optim.SGD(head.parameters(), 0.1)
+manager = ftkit.Manager(state={"head": head, "own": own})
+net = torch.nn.Linear(1, 1)
+model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+for _ in manager.steps(2):
+    head(model(torch.ones(1) + int(os.environ.get("RANK", 0)))).backward()
+    optimizer.step()
+    own.step()
+print(json.dumps({"done": True}))
+"""
+
+
+@pytest.mark.timeout(300)
+def test_weights_that_each_rank_has_trained_for_itself_are_not_dropped_in_a_resume(
+    cluster, etcd_url, tmp_path
+):
+    job = cluster(etcd_url, expected_replicas=1, checkpoint_dir=tmp_path / "saved")
+    job.train_with(OWN_HEADS)
+    job.wait_end(job.start_ranks("trainer-0", ranks=2))
+    job.env["FTKIT_RUN_ID"] = "second"
+    [rank] = job.start_ranks("trainer-0", ranks=1)
+    assert rank.process.wait(100) == 2
+    assert "each of which has trained its own" in rank.stderr()

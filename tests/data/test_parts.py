@@ -2,6 +2,7 @@
 
 import copy
 import weakref
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -367,8 +368,9 @@ def test_gradients_may_have_a_type_of_their_own(replicas):
 
 
 @pytest.mark.parametrize(("differs", "draws"), [(True, True), (True, False), (False, True)])
-def test_numbers_before_the_parts_get_a_warning_only_if_the_seeds_differ(caplog, differs, draws):
-    with alone(2) as manager:
+def test_numbers_before_the_parts_are_refused_only_if_the_seeds_differ(differs, draws):
+    refused = pytest.raises(ConfigError, match="draws random numbers between its loader")
+    with refused if differs and draws else nullcontext(), alone(2) as manager:
         net = network()
         if differs:
             manager.seed(0)
@@ -380,7 +382,6 @@ def test_numbers_before_the_parts_get_a_warning_only_if_the_seeds_differ(caplog,
                 loss_of(model, batch + noise + torch.rand(())).backward()
             optimizer.step()
             torch.rand(())  # All ranks should draw the same number here.
-    assert caplog.text.count("draws random numbers between its loader") == (differs and draws)
 
 
 @pytest.mark.parametrize("count", ["steps", "iterations"])

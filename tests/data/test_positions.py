@@ -1,11 +1,14 @@
 """A loader whose parts keep their own position resumes at the job's position."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
 from torch.utils.data import ChainDataset, DataLoader, Sampler
 
 from ftkit.data.positions import OwnPositions, parts_of
+from ftkit.errors import ConfigError
 from ftkit.migrations import BATCHES
 from tests.data.jobs import Script
 from tests.support.seeking import Seeking
@@ -61,15 +64,15 @@ def test_a_sampler_in_the_state_does_not_seek_twice(tmp_path):
 
 
 @pytest.mark.parametrize("loads", [False, True])
-def test_a_position_that_the_script_loads_from_its_own_file_gets_a_warning(tmp_path, caplog, loads):
+def test_a_position_that_the_script_loads_from_its_own_file_is_refused(tmp_path, loads):
     saved, stream = Seeking(), Seeking()
     Script(DataLoader(saved, 2), stop=2, checkpoint_dir=tmp_path).run()
     stream.start = stream.at = saved.at * loads
-    Script(DataLoader(stream, 2), checkpoint_dir=tmp_path).run()
-    assert ("DATA IS SKIPPED" in caplog.text) == loads
+    with pytest.raises(ConfigError, match="data would be skipped") if loads else nullcontext():
+        Script(DataLoader(stream, 2), checkpoint_dir=tmp_path).run()
 
 
-def test_a_stream_that_a_new_epoch_has_reset_does_not_make_a_new_stream_look_loaded(caplog):
+def test_a_stream_that_a_new_epoch_has_reset_does_not_make_a_new_stream_look_loaded():
     stream = Seeking()
     source, joiner = (OwnPositions(DataLoader(one), "data") for one in (stream, Seeking()))
     with source.opening():
@@ -79,7 +82,6 @@ def test_a_stream_that_a_new_epoch_has_reset_does_not_make_a_new_stream_look_loa
     joiner.load(source.state_dict())
     with joiner.opening():
         assert joiner.found
-    assert "DATA IS SKIPPED" not in caplog.text
 
 
 def test_a_position_that_changes_late_in_the_epoch_is_found():
@@ -115,17 +117,16 @@ def test_a_position_is_found_in_a_large_array_of_the_last_of_many_streams(zeros)
 
 
 @pytest.mark.parametrize("moves", [False, True])
-def test_a_large_state_that_changes_only_late_in_the_epoch_gets_a_warning(caplog, moves):
+def test_a_large_state_that_changes_only_late_in_the_epoch_is_refused(moves):
     stream = Counting()
     positions = OwnPositions(DataLoader(stream), "data")
     with positions.opening():
         pass
     with positions.watching(10**6):
         stream.counts[0] += moves
-    with positions.not_loading():
+    with pytest.raises(ConfigError, match="skip data") if moves else nullcontext(), positions.not_loading():
         positions.load(positions.state_dict())
         stream.load_state_dict(stream.state_dict())
-    assert ("DATA IS SKIPPED" in caplog.text) == moves
 
 
 def test_the_search_for_a_loaders_parts_loads_no_sample_of_a_list_of_files():

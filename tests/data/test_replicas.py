@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Subset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset
 
 import ftkit
 from ftkit.data.batches import Batches
@@ -39,6 +39,14 @@ class Computed:
         return index + self.rank * self.stride
 
 
+class Shuffled(IterableDataset):
+    def __init__(self, seed):
+        self.shuffle = lambda: random.Random(seed).sample(range(24), 24)
+
+    def __iter__(self):
+        return iter(self.shuffle())
+
+
 SLICES = {
     "view": lambda rank: DataLoader(DATA[rank::2], 4),
     "subset": lambda rank: DataLoader(Subset(DATA, range(rank, 48, 2)), 4),
@@ -55,10 +63,16 @@ OPEN = {
     "random subset": lambda rank: DataLoader(Subset(DATA, random.Random(rank).sample(range(48), 24)), 4),
     "random tensor": lambda _: DataLoader(torch.tensor([random.Random().random() for _ in range(24)]), 4),
     "random stream": lambda _: DataLoader(Numbers(range(24), noise=0.5), 4),
-    "generator": lambda rank: iter(DATA[rank::2].split(4)),
     "one other sample": lambda rank: DataLoader([-rank, *range(1, 24)], 4),
 }
+UNORDERED = {
+    "generator": lambda rank: iter(DATA[rank::2].split(4)),
+    "stream": lambda rank: DataLoader(Shuffled(rank), 4),
+}
 RIGHT = {
+    "declared stream": lambda rank: (
+        lambda manager: ftkit.prepare(manager, UNORDERED["stream"](rank), divided=False)
+    ),
     "an unused rank": lambda rank: DataLoader(Computed(rank, 0), 4),
     "declared": lambda rank: lambda manager: ftkit.prepare(manager, PARTS["view"](rank), divided=False),
 }
@@ -80,6 +94,17 @@ def test_data_that_may_differ_by_chance_trains_on_with_a_warning(replicas, caplo
     seen = replicas(2, lambda manager, rank: Script((OPEN | RIGHT)[name](rank), manager=manager).run(1))
     assert [*map(len, seen)] == [12, 12]
     assert ("DIVIDED TWICE" in caplog.text) == (name in OPEN)
+
+
+@pytest.mark.parametrize("name", UNORDERED)
+def test_replicas_that_read_in_different_orders_are_refused_before_the_first_commit(replicas, name):
+    def run(manager, rank):
+        script = Script(UNORDERED[name](rank), manager=manager)
+        with pytest.raises(ConfigError, match="read it in different orders"):
+            script.run()
+        return script.seen
+
+    assert replicas(2, run) == [[], []]
 
 
 def test_a_loop_over_the_original_loader_is_refused_before_the_first_commit(replicas):

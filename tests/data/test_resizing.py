@@ -6,8 +6,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
+from ftkit.errors import ConfigError
 from tests.data.jobs import Script
-from tests.support.batches import Job, samples
+from tests.support.batches import Job
 
 DATA = range(24)
 
@@ -81,24 +82,17 @@ def flat(*loaders):
 
 
 @pytest.mark.parametrize("kind", [Buckets, EvenBuckets, Repeating, Listed])
-def test_a_sampler_that_cannot_be_resized_has_each_batch_trained_once(kind, caplog):
+def test_a_sampler_that_cannot_be_resized_is_refused_before_its_first_batch(kind):
     job = Job(lambda _: loader_of(kind, 1), is_plain=True)
-    length = len(job.batches)
-    steps = [job.step()]
-    job.kill(1)
-    job.join(1)
-    steps += job.epoch()
-    assert samples(steps) == flat(loader_of(kind, 1))
-    assert len(steps) == length
-    assert caplog.text.count("cannot adapt it to 2") == 3  # once in each process
+    with pytest.raises(ConfigError, match="cannot adapt it to 2"):
+        job.step()
 
 
 @pytest.mark.parametrize(("kind", "size"), [(Buckets, 2), (Repeating, 2), (Reshuffling, 1)])
-def test_a_sampler_that_can_be_resized_or_has_the_planned_size_gives_the_steps_of_ddp(kind, size, caplog):
+def test_a_sampler_that_can_be_resized_or_has_the_planned_size_gives_the_steps_of_ddp(kind, size):
     job = Job(lambda _: loader_of(kind, size), is_plain=True)
     steps = zip(loader_of(kind, 2, 0), loader_of(kind, 2, 1), strict=True)
     assert job.epoch() == [[batch.tolist() for batch in step] for step in steps]
-    assert "cannot adapt" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", [Buckets, Repeating])

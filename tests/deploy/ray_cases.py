@@ -9,6 +9,7 @@ import ray.train
 
 import ftkit
 from ftkit.errors import AlreadyFinished, ConfigError, Left, StorageError
+from ftkit.manager import adapter_interface
 from ftkit.process.exit_code import note_final_save
 from ftkit.ray import WORKER_ENV, FtkitConfig
 
@@ -96,7 +97,7 @@ def test_a_missing_final_checkpoint_fails_the_worker():
         note_final_save("saved", 2)
 
 
-def test_an_open_manager_and_a_missing_worker_env_are_reported(caplog):
+def test_an_open_manager_is_closed_and_a_missing_worker_env_is_reported(caplog):
     context = FtkitConfig(etcd=ETCD).train_func_context
     with context(), ftkit.Manager(alone=True):
         pass
@@ -104,6 +105,5 @@ def test_an_open_manager_and_a_missing_worker_env_are_reported(caplog):
     os.environ.update(dict.fromkeys(WORKER_ENV["env_vars"], "true"))
     with context():
         manager = ftkit.Manager(alone=True)
-    manager.shutdown()
+    assert adapter_interface(manager).closed
     assert "worker_runtime_env=ftkit.ray.WORKER_ENV" in caplog.text
-    assert "trainer-2 has not closed its manager" in caplog.text

@@ -136,7 +136,6 @@ def test_the_example_trains_the_same_model_as_plain_torch(box):
             optimizer.step()
     torch.testing.assert_close(torch.load(box.folder / "results/model.pt"), model.state_dict())
     assert "ftkit.ray.WORKER_ENV" not in ran.stdout + ran.stderr
-    assert "has not closed its manager" not in ran.stdout + ran.stderr
 
 
 def test_rays_own_torchft_configuration_trains_through_a_kill_with_the_switch_alone(box):

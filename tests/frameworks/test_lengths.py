@@ -1,11 +1,15 @@
 """A script that plans its training from `len(loader)` gets DDP's number, and right means in evaluation."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
+from ftkit.errors import ConfigError
 from ftkit.preparation.prepared import Prepared
+from ftkit.runtime.step.refusals import Refusals
 
 DATA = torch.arange(8.0)[:, None]
 
@@ -50,13 +54,38 @@ def test_a_training_loader_has_ddps_length_in_every_mode(script):
     assert len(loader) == 4
 
 
-def test_training_on_a_loader_that_has_reported_its_whole_length_gets_a_warning(script, caplog):
-    _, model, optimizer, first, second = script
-    train(model, optimizer, first)
-    with torch.no_grad():
-        len(second)
-    train(model, optimizer, second)
-    assert "len(loader) was 8" in caplog.text
+@pytest.mark.parametrize(
+    ("length", "each_step", "is_wrong"),
+    [(3 * 8, True, True), (3 * 4, True, False), (3 * 8, False, False), (100 * 8, True, False)],
+)
+@pytest.mark.parametrize("is_read_in_evaluation", [False, True])
+def test_only_a_schedule_from_the_whole_length_is_refused(
+    monkeypatch, length, each_step, is_wrong, is_read_in_evaluation
+):
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
+    monkeypatch.setattr(Refusals, "has_several_replicas", True)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, length)
+    refused = pytest.raises(ConfigError, match="Prepare the loader first")
+    with refused if is_wrong else nullcontext(), ftkit.Manager(alone=True) as manager:
+        model, optimizer = ftkit.prepare(manager, model, optimizer)
+        if is_read_in_evaluation:
+            loader = ftkit.prepare(manager, DataLoader(DATA))
+            with torch.no_grad():
+                assert len([*loader]) == len(loader) == 8
+            ftkit.prepare(manager, schedule)
+        else:
+            loader, _ = ftkit.prepare(manager, DataLoader(DATA), schedule)
+        for _ in manager.epochs(3):
+            for x in loader:
+                model(x).mean().backward()
+                optimizer.step()
+                if each_step:
+                    schedule.step()
+            if not each_step:
+                schedule.step()
+    assert (manager.current_step() == 1) == is_wrong
 
 
 @pytest.mark.parametrize("sampler_ranks", [1, 2, 4])

@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, StepLR
+from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import ftkit
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import passes_of, state_of
 from ftkit.runtime.checkpoints.contents import Reason
+from ftkit.runtime.step.refusals import Refusals
 from tests.support.loops import DATA, Crash, Hook, fail, once, run, script
 
 __all__ = ["script"]
@@ -240,15 +241,6 @@ def test_an_epoch_over_an_unprepared_loader_gets_a_warning(script: Any, caplog: 
     assert "no prepared loader" in caplog.text
 
 
-def test_a_schedule_from_the_unprepared_length_gets_a_warning(caplog: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
-    optimizer, loader = torch.optim.SGD(nn.Linear(1, 1).parameters()), loader_of("distributed")
-    with ftkit.Manager(alone=True) as manager:
-        loader, _ = ftkit.prepare(manager, loader, CosineAnnealingLR(optimizer, 3 * len(loader)))
-        assert len(loader) == 2
-    assert "prepare the loader first" in caplog.text
-
-
 def test_one_cycle_holds_its_last_rate_if_epochs_have_more_steps_than_planned(script: Any) -> None:
     schedule = OneCycleLR(script[2], 0.1, total_steps=5)
     manager, model, optimizer, _ = script[0], *ftkit.prepare(*script, schedule)
@@ -387,3 +379,19 @@ def test_a_tail_that_runs_without_peers_does_not_stop_early() -> None:
     states = []
     stop_early(once("after 5", do=lambda manager: states.append(copy.deepcopy(state_of(manager).save()))))
     assert stop_early(once("after 1", do=lambda manager: state_of(manager).load(states[0]))) == [0, 1, 2]
+
+
+def test_a_body_of_steps_that_makes_two_steps_is_refused(script: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(Refusals, "has_several_replicas", True)
+    manager = script[0]
+    model, optimizer = ftkit.prepare(*script)
+
+    def train() -> None:
+        for _ in manager.steps(8):
+            run(model, optimizer, [*DataLoader(DATA, 2)][:2])
+
+    with pytest.raises(ConfigError, match="fewer than n times") as refusal:
+        train()
+    assert manager.current_step() == 2
+    monkeypatch.undo()
+    assert 'count="iterations"' in str(refusal.value)

@@ -9,7 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -504,3 +504,15 @@ def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
         wait_until(lambda peer=peer, was=was: is_flat(peer, was))
         assert peer.ask("memory") <= was["memory"] + 6 * 2**20
     assert members[0].ask("num_keys") <= 10
+
+
+def test_no_new_group_is_connected_while_an_old_collective_may_still_write(monkeypatch) -> None:
+    with closing(ProcessGroupGloo()) as group:
+        group.configure(torch.distributed.HashStore(), "first", 0, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(group._session), "drain", lambda *_: False)
+            group.abort()
+            with pytest.raises(GroupError, match="still pending"):
+                group.configure(torch.distributed.HashStore(), "second", 0, 1)
+        group.configure(torch.distributed.HashStore(), "third", 0, 1)
+        assert group.allreduce([torch.ones(1)]).wait()

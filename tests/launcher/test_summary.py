@@ -5,7 +5,6 @@ import signal
 import pytest
 
 from ftkit.core.exits import Failure, Kind
-from ftkit.keeper.status_pipe import Remark
 from ftkit.launcher.messages import NodeExit
 from ftkit.launcher.outcome import KeeperView, StartOutcome
 from ftkit.launcher.restarts import DECLINED
@@ -51,20 +50,6 @@ def test_a_script_that_swallows_its_exception_is_not_said_to_have_ended_well():
     summary.exits["a"] = NodeExit(0, "")
     for line in (summary.of_launch()[1][-1], summary.of_run()[1][-2]):
         assert line.endswith("a failure (KeyError) at step 8")
-
-
-def test_the_last_lines_repeat_each_warning_about_the_result_once():
-    """Hours of output have buried it, and "ended well" would contradict it."""
-    status = StatusTracker("job", "a", 0.0)
-    status.groups["a"].view = trained_to(8)
-    for text in ("same batches", "one replica", "same batches"):
-        assert not status.receive(Remark(f"WARNING: {text}"), 1.0)
-    summary = LaunchSummary("job", status, [])
-    summary.exits["a"] = NodeExit(0, "the script has finished")
-    for code, lines in (summary.of_launch(), summary.of_run()):
-        assert (code, lines[-3:-1]) == (0, ["WARNING: same batches", "WARNING: one replica"])
-        assert "with 2 warnings about the result" in lines[-1]
-        assert "ended well" not in lines[-1]
 
 
 @pytest.mark.parametrize(

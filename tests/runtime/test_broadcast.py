@@ -12,6 +12,7 @@ import torch
 
 import ftkit
 from ftkit.errors import ConfigError
+from ftkit.preparation.numbers import gather
 from tests.support.pages import clean_environment
 from tests.support.setup_script import start
 
@@ -32,26 +33,30 @@ def test_a_value_arrives_whole_or_is_refused(is_joined):
             manager.broadcast(torch.rand(200_000))
 
 
-def test_a_repeated_head_warns_and_a_dict_in_the_state_keeps_the_jobs_value(tmp_path, caplog):
-    """The peers of a replica that starts within an epoch have made the head's broadcast long ago."""
+def test_a_repeated_head_gets_the_answers_that_the_job_got(tmp_path, caplog):
+    """The peers of a replica that starts within an epoch have made the head's calls long ago."""
 
     def train(own):
-        shared, net = {}, torch.nn.Linear(1, 1)
-        with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path), state={"shared": shared}) as manager:
+        net = torch.nn.Linear(1, 1)
+        with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path)) as manager:
             parts = net, torch.optim.SGD(net.parameters()), torch.utils.data.DataLoader(torch.ones(4, 1))
             model, optimizer, loader = ftkit.prepare(manager, *parts)
-            for _ in manager.epochs(1):
-                shared["seed"] = manager.broadcast(own)
+            for epoch in manager.epochs(2):
+                got = [manager.broadcast(own + epoch + turn) for turn in (0.0, 0.5)]
+                got.append(manager.average_metrics({"a": own})["a"])
+                got.append(gather(manager, torch.tensor(own))[0].item())
                 for batch in loader:
                     model(batch).sum().backward()
                     optimizer.step()
                     manager.save_checkpoint()
-                    raise InterruptedError(shared["seed"])
+                    if epoch:
+                        raise InterruptedError(got)
 
-    for own in ("first", "second"):
-        with pytest.raises(InterruptedError, match="first"):
+    for own in (10, 20, 30):
+        with pytest.raises(InterruptedError) as stop:
             train(own)
-        assert ("own value" in caplog.text) == (own == "second")
+        assert stop.value.args == ([11, 11.5, 10, 10],)
+    assert "own value" not in caplog.text
 
 
 @pytest.mark.slow

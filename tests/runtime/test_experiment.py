@@ -337,3 +337,13 @@ def test_the_training_after_a_study_is_the_same_however_many_trials_its_process_
     last = Finished(version=(1, 1), run_id=runs[-1].id, time=2.0, training=runs[-1].training)
     assert runs[-1].has_ended(last)
     assert not Run(launched=1.0).has_ended(last)
+
+
+def test_a_file_with_a_password_gets_a_slow_hash_that_still_matches_the_fast_one_of_release_0_9(describe):
+    text = "database:\n  password: hunter2\n"
+    ours = describe("a", files={"run.yaml": text})
+    fast = short_hash((len(text), text.encode()))
+    assert fast not in repr(for_checkpoint(ours))
+    assert not difference(describe("b", files={"run.yaml": text}), ours)
+    assert not difference(ours, replace(ours, files=ours.files | {"run.yaml": fast}))
+    assert difference(describe("c", files={"run.yaml": f"{text}a: 1"}), ours).endswith("the file run.yaml")

@@ -18,10 +18,11 @@ CLASSES = {
     "notice": "the result is right, or an error follows, or the function passes on another's warning",
     "ddp": "the same script has the same problem under DDP",
     "asked": "the user has asked for this behavior",
+    "doubt": "a common right script gives the same evidence, and the certain case is refused",
     "open": "the result may be wrong, and ftkit goes on",
 }
-MOST_OPEN = 89
-"""Lower this number with each fix, and never raise it."""
+MOST = {"open": 32, "doubt": 13}
+"""Lower these numbers with each fix, and never raise them."""
 LEVELS = ("warning", "error", "exception", "critical", "log")
 FORWARDERS = ("warn", "_warn", "warn_once", "_warn_once")
 
@@ -60,7 +61,7 @@ def test_each_warning_is_listed():
 def test_no_new_warning_leaves_a_wrong_result():
     counts = Counter(name for classes in listed().values() for name in classes)
     assert counts.keys() <= CLASSES.keys()
-    assert counts["open"] <= MOST_OPEN
+    assert {name: counts[name] for name in MOST} == MOST
 
 
 @pytest.mark.parametrize(

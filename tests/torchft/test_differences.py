@@ -57,36 +57,27 @@ class Named(groups.ProcessGroupGloo):
         return "it overrides nothing"
 
 
-def test_each_override_that_ftkit_does_not_call_is_named_and_no_other(caplog):
+def test_each_override_that_ftkit_does_not_call_is_refused_and_no_other():
+    def refused(what):
+        return pytest.raises(ConfigError, match=f"^{what},")
+
     model, patched = torch.nn.Linear(1, 1), groups.ProcessGroupGloo()
     patched.allreduce = print
-    for group in (groups.ErrorSwallowingProcessGroupWrapper(Clamping()), OtherNetwork(), Named(), patched):
-        switch.Manager(group, checkpoint_transport=torchft.HTTPTransport(), **ALONE).shutdown()
-    with Summing(checkpoint_transport=Compressing(), **ALONE) as manager:
-        assert "Summing" not in caplog.text, "the script's own calls reach that method"
+    for group, what in (
+        (groups.ErrorSwallowingProcessGroupWrapper(Clamping()), "Clamping overrides allreduce"),
+        (OtherNetwork(), "OtherNetwork overrides _create_pg"),
+        (patched, "ProcessGroupGloo overrides allreduce"),
+    ):
+        with refused(what):
+            switch.Manager(group, **ALONE)
+    switch.Manager(Named(), checkpoint_transport=torchft.HTTPTransport(), **ALONE).shutdown()
+    with refused("Compressing overrides send_checkpoint"):
+        switch.Manager(checkpoint_transport=Compressing(), **ALONE)
+    with Summing(**ALONE) as manager, refused("Summing overrides allreduce"):  # The script's calls reach it.
         torchft.DistributedDataParallel(manager, model)
-    with switch.Manager(**ALONE) as manager, Median(manager, model, torch.optim.SGD(model.parameters()), 2):
-        pass
-    assert [text.partition(",")[0] for text in caplog.messages if "overrides" in text] == [
-        "Clamping overrides allreduce",
-        "OtherNetwork overrides _create_pg",
-        "ProcessGroupGloo overrides allreduce",
-        "Compressing overrides send_checkpoint",
-        "Summing overrides allreduce",
-        "Median overrides _average",
-    ]
-
-
-def test_an_override_of_allreduce_does_not_get_ftkits_own_counts():
-    class Halving(switch.Manager):
-        def allreduce(self, tensor, **given):
-            return super().allreduce(tensor.mul_(0.5), **given)
-
-    with Halving(**ALONE) as manager:
-        model = torchft.DistributedDataParallel(manager, torch.nn.BatchNorm1d(1))
-        manager.start_quorum()
-        model(torch.ones(2, 1)).sum().backward()
-        assert manager.should_commit()
+    optimizer = torch.optim.SGD(model.parameters())
+    with switch.Manager(**ALONE) as manager, refused("Median overrides _average"):
+        Median(manager, model, optimizer, 2).__enter__()
 
 
 def receive_without_the_heap(place, _):

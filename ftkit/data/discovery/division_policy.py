@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import torch.distributed as dist
@@ -13,7 +14,7 @@ from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery import probe, replicas
 from ftkit.data.discovery.division import Division, unwrapped
-from ftkit.data.discovery.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
+from ftkit.data.discovery.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreement, differing_parts
 from ftkit.data.discovery.undo import can_repeat
 from ftkit.data.discovery.verdict import DataKind, Reading, are_alike, judge
 from ftkit.data.proxy import length_of
@@ -22,9 +23,8 @@ from ftkit.data.sources.indexed import batch_size_of, has_order
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, refusals_of
 from ftkit.runtime.reporting import remark
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _PAGE = "docs/data.md#who-divides-the-data"
 _UNDECIDED = (
@@ -57,6 +57,11 @@ _REPEATED = (
     "ON THE SAME SAMPLES. torch.distributed covers only one replica group. Give the loader torch's "
     f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE}). If the data is meant to "
     "be equal, digest_every=0 lets the job run without comparing its replicas"
+)
+_OTHER_ORDER = (
+    "the replicas divide %s among themselves, but read it in different orders, so they would repeat some "
+    "samples and lose others. Give each of its shuffles the same seed on all replicas. If its samples are "
+    f"drawn at random, pass divided=False to ftkit.prepare ({_PAGE})"
 )
 _TWICE = (
     "%s seems to be divided twice, because %s. Each rank trains only on a part of its own batches. Give each "
@@ -111,8 +116,12 @@ class DivisionPolicy:
         if text := next((text for applies, text in causes if applies), ""):
             raise ConfigError(text.format(loader=self._label, evidence=verdict.evidence))
 
-    def refuse_parts(self, orders_differ: bool) -> None:
-        """Raise `ConfigError` if each replica has its own part of the data. All must call this together."""
+    def refuse_parts(self, differing: list[str]) -> None:
+        """Refuse replicas with their own parts of the data, or their own orders. All must call this.
+
+        `differing` has the fields of their first batches if none of those agrees.
+        """
+        orders_differ = bool(differing)
         loader = unwrapped(self._division.loader)
         planned = self._manager.planned_replicas()
         sharder = sharding.sharder_of(loader)
@@ -130,6 +139,9 @@ class DivisionPolicy:
             self._manager, loader, self._label, orders_differ=orders_differ
         ):
             raise ConfigError(_NEEDS_ONE_GROUP.format(loader=self._label, evidence=replicas.EVIDENCE))
+        is_exact = not all(name.endswith(FLOATS) for name in differing)  # An augmentation changes floats.
+        if is_exact and not passes_of(self._manager).has_framework:
+            refusals_of(self._manager).add(_OTHER_ORDER % self._label)
 
     def refuse_repeats(self, batch: object) -> None:
         """Check that the replicas differ in data that ftkit does not divide. All pass their first batches.
@@ -183,7 +195,7 @@ class DivisionPolicy:
 
     def _warn(self, text: str) -> None:
         if not self._manager.settings.group_rank:
-            logger.warning(AboutResult(text))
+            logger.warning(text)
 
     def watch(self, fingerprint: Fingerprint, total: int | None) -> None:
         """Compare later batches of common data. `total` is the number of batches if the pass has ended."""

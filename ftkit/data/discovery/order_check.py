@@ -16,6 +16,7 @@ docs/details.md lists the cases in which it only gets a warning, because the dif
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable
 
@@ -26,11 +27,10 @@ from ftkit.data.discovery.fingerprints import ALIKE, DATASET, FLOATS, Fingerprin
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_OTHER_ORDER = AboutResult(
+_OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles. If the script "
     "chooses a part of the data by rank, that data is divided twice (docs/data.md)"
@@ -67,8 +67,8 @@ def _of_batch(scores: dict[str, float]) -> dict[str, float]:
 class OrderCheck(Feature):
     """Compares the order of one loader with the job's."""
 
-    def __init__(self, manager: Manager, dealer: Dealer, on_start: Callable[[bool], None]) -> None:
-        """In the job's first step, all replicas tell `on_start` whether their orders differ."""
+    def __init__(self, manager: Manager, dealer: Dealer, on_start: Callable[[list[str]], None]) -> None:
+        """In the job's first step, all replicas tell `on_start` the fields of batches that match in none."""
         self._on_start = on_start
         self._manager = manager
         self._runtime = loader_interface(manager)
@@ -120,7 +120,7 @@ class OrderCheck(Feature):
             return
         if self._received is not None:
             if text := self._judge(self._received, "the job"):
-                logger.warning(AboutResult(text))
+                logger.warning(text)
             self._received = None
         if self._new_epoch is not None and len(self._runtime.step_members()) > 1:
             self._compare_with_peers(self._new_epoch)
@@ -140,7 +140,8 @@ class OrderCheck(Feature):
             logger.warning(_OTHER_ORDER, self._dealer.name)
         found = [agreement(right, msgspec.msgpack.decode(other, type=Fingerprint)) for other in counts]
         if not self._runtime.current_step():
-            self._on_start(any(max(_of_batch(one).values(), default=1) < ALIKE for one in found))
+            differing = (one for one in map(_of_batch, found) if max(one.values(), default=1) < ALIKE)
+            self._on_start([name for one in differing for name in one])
         for scores in [one for one in found if not self._is_proof(one)]:  # The other replicas stop.
             for name, score in scores.items():
                 self._is_stable[name] = self._is_stable.get(name, True) and score == 1
@@ -193,7 +194,7 @@ class OrderCheck(Feature):
                 epoch,
                 ", ".join(sorted(found)),
             )
-            logger.warning(AboutResult(text))
+            logger.warning(text)
 
     def on_commit(self) -> None:
         """Forget the draws of the step."""

@@ -7,6 +7,7 @@ loader, it reads ahead on the other side of the ledger.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import Counter
 
@@ -15,9 +16,8 @@ import torch
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.passes import Passes
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _FIX = (
     "a fault would lose or repeat samples. Wrap torch's own loader and prepare the wrapper, as in "
@@ -28,7 +28,7 @@ _STAYS_AHEAD = (
     f"the first step has drawn more batches than it trained on, so {_FIX}. To look at a batch, call "
     "next(iter(loader)) before you create the iterator for training"
 )
-_MAY_READ_AHEAD = AboutResult(
+_MAY_READ_AHEAD = (
     f"the first step has drawn more batches than it trained on. If a wrapper reads ahead, {_FIX}"
 )
 

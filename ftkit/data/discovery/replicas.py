@@ -10,6 +10,7 @@ them from different places.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, TypeVar
@@ -28,9 +29,8 @@ from ftkit.data.sources import sharding
 from ftkit.data.walk import walk
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.state.hidden import attributes_of
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ _FEW = 8
 """So many equal steps between the first indices of a subset do not occur by chance."""
 
 EVIDENCE = "the replicas read different samples"
-_MAY_BE_DIVIDED = AboutResult(
+_MAY_BE_DIVIDED = (
     "the replicas may have different samples in %s. If the script chooses them by replica, they are DIVIDED "
     "TWICE, and each replica trains on 1/%d of its own, so give each replica all data. If they are drawn at "
     "random, that is harmless, and divided=False in ftkit.prepare says so (docs/data.md#who-divides-the-data)"

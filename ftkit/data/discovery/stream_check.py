@@ -6,6 +6,7 @@ known to be the same in every process. Otherwise it may just be random, and the 
 
 from __future__ import annotations
 
+import logging
 import zlib
 from contextlib import suppress
 
@@ -16,9 +17,8 @@ from ftkit.data.sources.streamed import StreamedEpoch
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
 from ftkit.migrations import hash_of_words
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _CHANGED = (
     "the loader {name!r} yields another batch at position {position} than it did before, so its data has "
@@ -97,4 +97,4 @@ class StreamCheck:
         text = _CHANGED.format(name=self._name, position=mark.position, doubt="" if is_certain else _DOUBT)
         if is_certain:
             raise JobMismatch(text)
-        logger.warning(AboutResult(text))
+        logger.warning(text)

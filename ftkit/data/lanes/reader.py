@@ -6,6 +6,7 @@ random numbers do not depend on the process, on its other lanes, or on where the
 
 from __future__ import annotations
 
+import logging
 import random
 import re
 import time
@@ -31,11 +32,10 @@ from ftkit.data.lanes.libraries import in_order
 from ftkit.data.lanes.table import LaneCursor, Mark, Point
 from ftkit.data.randomness import default_generator
 from ftkit.errors import DataError
-from ftkit.telemetry.audible import ResultLogger
 from transport.errors import UnsupportedState
 from transport.state.encoded import decode, encode
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 POINT_EVERY = 64
 """The number of blocks between two points."""

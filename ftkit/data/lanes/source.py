@@ -8,6 +8,7 @@ table, which replaces the table when the step commits.
 from __future__ import annotations
 
 import copy
+import logging
 import zlib
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -25,16 +26,15 @@ from ftkit.data.lanes.workers import Pool
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _LONG = 10_000
 """From this many batches on, a lane may be endless."""
 _MOST_LOST_DRAWS = 4096
 """A lost step learns nothing from the other ranks. A loop that never votes must still end."""
 
-_WAITING = AboutResult(
+_WAITING = (
     "%d of the %d lanes of the loader %r wait for the end of other lanes, of which one has run for %d "
     "batches. If the lanes are endless, the waiting ones are never trained; pass interleave=True to "
     "ftkit.Lanes"

@@ -6,6 +6,7 @@ This module does not depend on datasets, workers or tensors. `core/draw.py` deci
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -22,9 +23,8 @@ from ftkit.errors import ConfigError
 from ftkit.manager import Manager, refusals_of, state_of
 from ftkit.migrations import SAMPLES
 from ftkit.runtime.feature import Poll
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _SAME_SAMPLES = (
     "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
@@ -289,7 +289,7 @@ class Cursor(Feed):
         shards = max((replica.num_shards for replica in self._passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             if self._manager.settings.replicated_ranks is False:
-                logger.warning(AboutResult(_SAME_FOR_SHARDS), shards, self.name)
+                logger.warning(_SAME_FOR_SHARDS, shards, self.name)
             else:
                 refusals_of(self._manager).add(_SAME_FOR_SHARDS % (shards, self.name))
         elif self._ranks == 1 and self._runtime.ranks_look_alike:

@@ -29,7 +29,6 @@ from ftkit.data.samples.taken import Taken
 from ftkit.data.sources.prefetch import MapDataset, Plan, Prefetcher
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
-from ftkit.telemetry.audible import AboutResult
 
 logger = logging.getLogger(__name__)
 
@@ -41,11 +40,11 @@ _SIZED_EARLY = (
     "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
     "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
 )
-_ENDLESS = AboutResult(
+_ENDLESS = (
     "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
     "it inside `for epoch in manager.epochs(n)`, or pass epochs=n; epochs=None turns this warning off"
 )
-_READ_EARLY = AboutResult(
+_READ_EARLY = (
     "loader.epoch was read before this replica joined the job, so a restarted replica gets 0. Use `for epoch "
     "in manager.epochs(n)`, or call manager.join() first"
 )

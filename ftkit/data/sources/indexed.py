@@ -168,6 +168,11 @@ class IndexedSource:
             self._world_sizes[planned] = resizing.world_size_for(self._sharder, planned)
         return self._world_sizes.get(planned, planned)
 
+    def check_size(self, planned: int) -> None:
+        """Raise `ConfigError` unless the samplers give the batches of `planned` ranks."""
+        if self.world_size_for(planned) != planned:
+            raise resizing.refusal(self._sharder, planned)
+
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank."""
         if self._sharder is None:

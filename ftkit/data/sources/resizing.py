@@ -6,29 +6,31 @@
 
 from __future__ import annotations
 
-import logging
 from itertools import islice
 from typing import Any
 
 from ftkit.data.discovery.undo import can_repeat, undone
 from ftkit.data.sources import ranks, sharding
-
-logger = logging.getLogger(__name__)
+from ftkit.errors import ConfigError
 
 _NOT_RESIZED = (
-    "the %s was built for %d rank(s), and ftkit cannot adapt it to %d. The job trains on each of its batches "
-    "once, but these may differ from DDP's. To get DDP's batches from a sampler that reads self.rank in "
-    "__iter__, pass num_replicas=manager.planned_world_size and rank=0"
+    "the %s was built for %d rank(s), and ftkit cannot adapt it to %d, so its batches would differ from "
+    "DDP's. If it reads self.rank in __iter__, pass it num_replicas=manager.planned_world_size and rank=0. "
+    "Otherwise derive it from torch's Sampler, and let it yield all batches, which the ranks take in turn"
 )
 
 
 def world_size_for(sharder: Any, planned: int) -> int:
-    """Return `planned` if the sampler can run for so many ranks. Otherwise warn, and return its own size."""
+    """Return `planned` if the sampler can run for so many ranks. Otherwise return its own size."""
     own = sharding.world_size_of(sharder)
     if own == planned or not sharding.has_own_constructor(sharder) or _can_resize(sharder, own, planned):
         return planned
-    logger.warning(_NOT_RESIZED, type(sharder).__name__, own, planned)
     return own
+
+
+def refusal(sharder: Any, planned: int) -> ConfigError:
+    """Return the error for training on a sampler that cannot run for `planned` ranks."""
+    return ConfigError(_NOT_RESIZED % (type(sharder).__name__, sharding.world_size_of(sharder), planned))
 
 
 def _can_resize(sharder: Any, own: int, planned: int) -> bool:

@@ -153,7 +153,7 @@ class Parts:
             with restored(self._drawn.generators), ExitStack() as stack:
                 yield part, self._enter(part, stack)
             return
-        planned.seed.check_draws(planned.object_to if planned.is_default else None)
+        planned.seed.check_draws(planned.object_to)
         with planned.own_collectives():
             for replica in self._passes.replicas:
                 replica.before_parts()

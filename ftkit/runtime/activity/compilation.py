@@ -6,6 +6,7 @@ A replica may have to compile while its peers do not. This module uses undocumen
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 from contextlib import ExitStack, suppress
@@ -16,9 +17,8 @@ from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.feature import Feature, Numbers
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 REPORT_MS = 1000
 """A compilation is reported if it has taken this much longer than the rank's own compilations in the step."""

@@ -7,6 +7,7 @@ the edited script would have sent, so it is loaded like any other state.
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any
@@ -21,11 +22,10 @@ from ftkit.runtime.state.structure.edits import StructureEdits, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
 from ftkit.runtime.state.tree import tensors_in, walk
 from ftkit.runtime.state.tuning import BASE_RATES, SCHEDULE, START_RATES, has_stepped
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Edits:
@@ -197,9 +197,7 @@ def report_overrides(saved: Any, live: Any, *, has_same_rates: bool = False) -> 
                 yield from compare(saved[key], live[key])
 
     if found := "; ".join(dict.fromkeys(compare(saved, live))):
-        logger.warning(
-            AboutResult("the checkpoint overrides the script's learning rate or schedule: %s"), found
-        )
+        logger.warning("the checkpoint overrides the script's learning rate or schedule: %s", found)
 
 
 def adopt_inner_rates(saved: dict[str, Any], live: Mapping[str, Any]) -> None:

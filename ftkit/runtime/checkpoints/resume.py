@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 
 from ftkit.checkpoint.limits import GLANCE_S, limited
-from ftkit.checkpoint.manifest import rank_name
+from ftkit.checkpoint.manifest import OF_RANK, rank_name
 from ftkit.checkpoint.storage import redact
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, mismatch
 from ftkit.config import is_set
@@ -41,13 +41,14 @@ from ftkit.runtime.checkpoints.snapshots import Snapshots
 from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.checkpoints.switch import Switch
 from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.garbage import rare_collections
-from ftkit.telemetry.audible import ResultLogger
+from ftkit.runtime.state.tree import memory_of
 from transport import StateMismatch, UnsupportedState
 from transport.state.match import Examples
 from transport.state.tree import flatten
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0
 """The timeout for listing the checkpoints while the job is already running, in seconds.
@@ -55,6 +56,10 @@ LOOK_S = 5.0
 A running job lists them to find out whether one is newer than the state in memory.
 """
 _ADVICE = ". Count with manager.epochs() or manager.steps(), and not with a local counter"
+_OWN_WEIGHTS = (
+    "it was written by another number of ranks, each of which has trained its own %s. Resume with that "
+    "number, or pass --accept-changes to give all ranks the first one's"
+)
 _OTHER_SIZE = (
     "the checkpoint %s was written by another number of ranks, whose states differed. All ranks continue "
     "from the state of the first one"
@@ -369,7 +374,7 @@ class Resumer:
             raise mismatch(checkpoint, store.url, difference)
         self._quorums.rank.begin_heal()
         self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
-        checkpoint = self._for_this_rank(store, checkpoint)
+        checkpoint = self._for_this_rank(store, checkpoint, live)
         switch = Switch.of(checkpoint, rank if checkpoint.ranks == ranks else 0, live)
         try:
             into = self._contents.destination(checkpoint, switch)
@@ -388,7 +393,7 @@ class Resumer:
                 checkpoint, Examples(self._contents.trained(), into), rank=rank, ranks=ranks
             )
 
-    def _for_this_rank(self, store: CheckpointStore, checkpoint: Checkpoint) -> Checkpoint:
+    def _for_this_rank(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> Checkpoint:
         """Return the checkpoint with this rank's state, if it has stored differences from the first rank."""
         reader = store.reader(checkpoint)
         rank = self._settings.group_rank
@@ -397,6 +402,12 @@ class Resumer:
         if rank_name(rank, size) in others:
             return replace(checkpoint, manifest=reader.of_rank(rank_name(rank, size)))
         if rank == 0 and others.keys() - {rank_name(one, size) for one in range(size)}:
+            learned = {*map(memory_of, plain_tensors(self._contents.learned()))}
+            own = {leaf.path for leaf in flatten(live)[1] if memory_of(leaf.tensor) in learned}
+            stored = (one.tensor for one in reader.manifest.ranks[0].chunks if one.tensor.startswith(OF_RANK))
+            lost = own.intersection(name.partition("/")[2] for name in stored)
+            if lost and not (self._contents.ownership.accepts_changes or store is self._source):
+                raise mismatch(checkpoint, store.url, _OWN_WEIGHTS % min(lost))
             logger.warning(_OTHER_SIZE, checkpoint.name)
         return checkpoint
 

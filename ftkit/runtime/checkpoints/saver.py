@@ -30,9 +30,8 @@ from ftkit.runtime.checkpoints.switch import INNER
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 PATIENCE_S = 3.0
 """How long a blocking save waits for the other replicas to write their parts, in seconds.

@@ -15,6 +15,7 @@ The two kinds of training store the same things in different places::
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import reduce
 from typing import Any, Final
@@ -27,12 +28,11 @@ from ftkit.checkpoint.export import plain_keys
 from ftkit.checkpoint.store import Checkpoint
 from ftkit.errors import JobMismatch
 from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE
-from ftkit.telemetry.audible import ResultLogger
 from transport.state.dtypes import DTYPES
 from transport.state.tensors import as_shard_of, sharding_of
 from transport.state.tree import children
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 LOCAL: Final = "local training"
 """The part of the state that all replicas of LocalSGD or DiLoCo share."""

@@ -1,4 +1,4 @@
-"""Refuse replicas that train on identical batches, and warn when a restarted replica repeats its data.
+"""Refuse replicas that train on identical batches, or that repeat their data after a restart.
 
 In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are added to the
 small all-reduce that ends each step, so the check needs no collective of its own. Later steps run without the
@@ -11,6 +11,7 @@ from outside the wrapper.
 from __future__ import annotations
 
 import ctypes
+import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -23,9 +24,8 @@ import torch
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 SLOTS = 8
 """The length of the list of batch hashes that the replicas exchange at the end of a step.
@@ -48,10 +48,11 @@ IDENTICAL_BATCHES = (
     "replica. Let ftkit divide the data, or give each replica its own seed (docs/porting.md). If the inputs "
     "are meant to be equal, digest_every=0 lets the job run without comparing its replicas"
 )
-_REPEATED = AboutResult(
+_REPEATED = (
     "this replica has started in a running job and repeats batches that the job has already trained on. The "
     "likely cause is a data iterator or a seed that starts from the beginning after each restart. Pass the "
-    "loader to ftkit.prepare, or call manager.seed(base + step) in each step (docs/first-script.md)"
+    "loader to ftkit.prepare, or call manager.seed(base + step) in each step (docs/first-script.md). If the "
+    "inputs are meant to recur, digest_every=0 lets the job run without comparing its replicas"
 )
 
 
@@ -174,7 +175,7 @@ class BatchCheck(Feature):
             return not self._step.refusals.stop(IDENTICAL_BATCHES)
         if not self._has_named_twins:
             self._has_named_twins = True
-            logger.warning(AboutResult(IDENTICAL_BATCHES))
+            logger.warning(IDENTICAL_BATCHES)
         return True
 
     def read_ballot(self, reduced: Numbers) -> None:
@@ -188,7 +189,9 @@ class BatchCheck(Feature):
             others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
             # If the peers repeat their batches too, the job has begun another epoch in the same order.
             is_new_epoch = bool(others) and self._before.issuperset(others)
-            self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
+            repeats = self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
+            if repeats and self._step.quorums.settings.digest_every:
+                self._step.refusals.add(_REPEATED)
         new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
         self.seen = [*self.seen, *new][:_REMEMBERED]
         self._steps_left = self._steps_left - 1
@@ -204,23 +207,21 @@ class BatchCheck(Feature):
 
 
 class _Evidence:
-    """Collects matches with the job's earlier batches, and logs a warning once if they are convincing.
+    """Collects matches with the job's earlier batches, until they are convincing.
 
-    The warning needs matches for at least two distinct batches, and no batch without a match. A single
+    That needs matches for at least two distinct batches, and no batch without a match. A single
     matching hash proves nothing, because a model may get the same constant input in every step.
     """
 
     def __init__(self) -> None:
-        self._warned = False
         self._matched: set[int] = set()
         self._refuted = False
 
-    def add(self, value: int, *, matches: bool) -> None:
+    def add(self, value: int, *, matches: bool) -> bool:
+        """Count a batch, and return whether the script repeats its data."""
         self._refuted = self._refuted or not matches
         self._matched.add(value)
-        if len(self._matched) > 1 and not (self._refuted or self._warned):
-            self._warned = True
-            logger.warning(_REPEATED)
+        return len(self._matched) > 1 and not self._refuted
 
 
 class UncopiedHook:

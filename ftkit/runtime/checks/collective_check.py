@@ -12,9 +12,11 @@ precedes the job's first pass, or if it recurs in each step. Other calls and all
 
 from __future__ import annotations
 
+import logging
 import threading
 from contextlib import ExitStack
 from enum import Enum, auto
+from itertools import accumulate
 from typing import NamedTuple
 
 import torch
@@ -27,9 +29,8 @@ from ftkit.runtime.checks.group_calls import REPLACEMENTS, Call, is_certain, is_
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _ONE_REPLICA = (
     "torch.distributed.%s at %s:%d cannot reach the other replicas, because torch.distributed covers only "
@@ -37,6 +38,8 @@ _ONE_REPLICA = (
     "(docs/porting.md#calls-that-cover-one-replica)"
 )
 _WHOLE_UPDATE = "an optimizer that updates all parameters on each rank, such as torch.optim.Muon"
+_FEW = 8
+"""A tensor with so few numbers may hold losses and counts, whatever the sizes of the gradients."""
 _RECURRING = 3
 """A call that this many steps in a row have made is a part of the step, and not of an evaluation."""
 
@@ -58,8 +61,6 @@ class _Sighting(NamedTuple):
     has_gradients: bool
     evaluated: frozenset[int]
     """The ids of the models that were in evaluation mode."""
-    follows_backward: bool
-    """Whether the step has made the call only after a backward pass."""
 
 
 class CollectiveCheck(Feature):
@@ -72,6 +73,7 @@ class CollectiveCheck(Feature):
         self._state = state
         self._script = script
         self._warned: set[Call] = set()
+        self._averaging: set[Call] = set()
         self._new: dict[Call, _Sighting] = {}
         self._streaks: dict[Call, int] = {}
         """For each call of the last step, the number of steps in a row that have made it."""
@@ -83,7 +85,7 @@ class CollectiveCheck(Feature):
     def _evaluated(self) -> frozenset[int]:
         return frozenset(id(model) for model in self._state.models() if not model.training)
 
-    def _note(self, call: Call, group: object, runs: bool) -> None:
+    def _note(self, call: Call, group: object, runs: bool, tensor: object) -> None:
         step = self._step
         if group not in (None, dist.group.WORLD) or self._state.in_callback or step.in_background:
             return
@@ -93,6 +95,9 @@ class CollectiveCheck(Feature):
             self._judge_update(call, has_run=runs)
             return
         passes = step.passes
+        if passes.num_ended and (call in self._averaging or self._holds_gradients(tensor)):
+            self._averaging.add(call)
+            return  # A script may average them over its group's ranks by hand, which does no harm.
         if step.started and passes.num_forwards + passes.num_begun:
             moment = _Moment.IN_PASSES
         elif step.started or self._script.is_running or step.rank.version.step > 0:
@@ -101,10 +106,19 @@ class CollectiveCheck(Feature):
             moment = _Moment.OUTSIDE_LOOP
         else:
             return
-        follows = passes.num_ended > 0 and (call not in self._new or self._new[call].follows_backward)
         self._new[call] = _Sighting(
-            moment, group is not None, runs, torch.is_grad_enabled(), self._evaluated(), follows
+            moment, group is not None, runs, torch.is_grad_enabled(), self._evaluated()
         )
+
+    def _holds_gradients(self, tensor: object) -> bool:
+        """Return whether a tensor is a gradient, or a concatenation of successive ones."""
+        if type(tensor) is not torch.Tensor or not tensor.is_floating_point():
+            return False
+        gradients = [one.grad for one in self._state.declared_parameters() if type(one.grad) is torch.Tensor]
+        if any(one.data_ptr() == tensor.data_ptr() for one in gradients):
+            return True
+        ends = {*accumulate((one.numel() for one in gradients), initial=0)}
+        return tensor.dim() == 1 and len(tensor) > _FEW and any(end + len(tensor) in ends for end in ends)
 
     @property
     def _applies(self) -> bool:
@@ -137,17 +151,11 @@ class CollectiveCheck(Feature):
                 or self._streaks[call] >= _RECURRING
                 or (seen.moment is _Moment.BETWEEN_PASSES and not (step or self._may_evaluate(seen)))
             )
-            may_be_right = call.name.endswith("barrier") or self._may_average_gradients(call, seen)
-            if is_training and not may_be_right and (seen.has_run or is_certain(call)):
+            if is_training and not call.name.endswith("barrier") and (seen.has_run or is_certain(call)):
                 self._step.refusals.add(_ONE_REPLICA % (*call, REPLACEMENTS[call.name]))
             else:
                 self._warn(call, seen)
         self._step.passes.forget_evaluation()
-
-    def _may_average_gradients(self, call: Call, seen: _Sighting) -> bool:
-        """A script may average the gradients over its group's ranks by hand, which does no harm."""
-        has_ranks = self._step.quorums.settings.group_world_size > 1
-        return has_ranks and call.name == "all_reduce" and seen.has_run and seen.follows_backward
 
     def _may_evaluate(self, seen: _Sighting) -> bool:
         return not seen.has_gradients or self._step.passes.has_evaluated
@@ -177,8 +185,7 @@ class CollectiveCheck(Feature):
         is_doubtful = seen.moment is not _Moment.IN_PASSES and (self._may_evaluate(seen) or seen.evaluated)
         if not (is_doubtful or call in self._warned):
             self._warned.add(call)
-            text = _ONE_REPLICA if call.name.endswith("barrier") else AboutResult(_ONE_REPLICA)
-            logger.warning(text, *call, REPLACEMENTS[call.name])
+            logger.warning(_ONE_REPLICA, *call, REPLACEMENTS[call.name])
 
     def before_exit(self, *, ended: bool) -> None:
         """Warn of the calls that have followed the last step."""

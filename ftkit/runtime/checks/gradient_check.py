@@ -7,6 +7,7 @@ an alarming norm, in the first steps, and in every 50th.
 from __future__ import annotations
 
 import json
+import logging
 import math
 import textwrap
 from abc import ABC, abstractmethod
@@ -33,9 +34,8 @@ from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _SKIPS = 16
 """The number of skipped updates in a row that takes torch's initial loss scale down to 1."""
@@ -271,10 +271,8 @@ class GradientCheck(Feature):
             self._quorums.log_event("skipped", why + self._origin(names))
         if self._num_skips >= _SKIPS:
             logger.warning(
-                AboutResult(
-                    "the GradScaler has skipped %d updates in a row, so the model is not training: the "
-                    "gradients of %s are not finite"
-                ),
+                "the GradScaler has skipped %d updates in a row, so the model is not training: the "
+                "gradients of %s are not finite",
                 self._num_skips,
                 ", ".join(names),
             )

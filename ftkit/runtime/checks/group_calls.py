@@ -86,8 +86,8 @@ class Call(NamedTuple):
     line: int
 
 
-Listener = Callable[[Call, object, bool], None]
-"""It receives a call, its argument `group`, and whether the script runs it or only asks for the ranks."""
+Listener = Callable[[Call, object, bool, object], None]
+"""It receives a call, its `group`, whether the script runs it or only asks for ranks, and its `tensor`."""
 _listeners: list[Listener] = []
 
 
@@ -152,9 +152,11 @@ def _is_of_script(scope: dict[str, Any]) -> bool:
 def _note(group: object, frame: FrameType | None) -> None:
     """Find out who has called the function of torch that runs in `frame`."""
     name = ""
+    tensor = None
     while frame is not None and _module(frame).startswith((*_ON_THE_WAY, *_WRAPPERS)):
         if _module(frame) in _ON_THE_WAY and frame.f_code.co_name != "wrapper":
             name = frame.f_code.co_name
+            tensor = frame.f_locals.get("tensor") if name == "all_reduce" else None
         frame = frame.f_back
     if frame is None or not _is_of_script(frame.f_globals):
         return
@@ -164,7 +166,7 @@ def _note(group: object, frame: FrameType | None) -> None:
         calls = _skipped(frame)
     for call in calls:
         for listener in _listeners:
-            listener(call, group, runs)
+            listener(call, group, runs, tensor)
 
 
 def _skipped(frame: FrameType | None) -> list[Call]:

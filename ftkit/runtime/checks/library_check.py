@@ -11,6 +11,7 @@ is therefore refused only if all replicas have built it alike, and otherwise get
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 import sys
 import tarfile
@@ -32,9 +33,8 @@ from ftkit.runtime.activity.loading import latest_source
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.hidden import attributes_of
 from ftkit.runtime.step.training_step import TrainingStep
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _LIBRARIES = ("webdataset", "datasets", "torchdata", "timm", "open_clip", "sentence_transformers")
 
@@ -102,7 +102,7 @@ class LibraryCheck(Feature):
         if any(vars(module).get("gather_across_devices") for module in modules):
             self.step.refusals.add(_WARNING % ", ".join(names))
         else:
-            logger.warning(AboutResult(_WARNING), ", ".join(names))
+            logger.warning(_WARNING, ", ".join(names))
 
     def _names(self, objects: Iterable[object]) -> list[str]:
         return self.harmful(objects) if sys.modules.keys() & _LIBRARIES else []
@@ -121,7 +121,7 @@ class LibraryCheck(Feature):
     def on_commit(self) -> None:
         """Warn of a suspect loader that has not stopped the job."""
         if self._suspicion and not self.step.refusals.follows_torchft:
-            logger.warning(AboutResult(self._suspicion))
+            logger.warning(self._suspicion)
         self._suspicion = ""
         self._identity = 0
 

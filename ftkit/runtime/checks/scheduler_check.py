@@ -7,6 +7,7 @@ so a warm-up that begins again drives the rate far above its plan.
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -24,11 +25,10 @@ from ftkit.errors import ConfigError
 from ftkit.process.changes import Patch, undo_later
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_UNDECLARED = AboutResult(
+_UNDECLARED = (
     "the scheduler %s changes the learning rate, but is not in the replicated state, so a replica that joins "
     "or resumes would begin its schedule again, and train with wrong rates. Create it before the loop, and "
     "pass it to ftkit.prepare or to the framework, or add it to Manager(state=...) (docs/loops.md#schedulers)"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,11 +21,10 @@ from ftkit.runtime.state.divergence import first_few
 from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.region import Region
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.telemetry.audible import ResultLogger
 from transport.state.manifest import checksum
 from transport.state.tensors import is_ordinary, memory_of
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 

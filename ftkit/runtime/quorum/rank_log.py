@@ -12,10 +12,9 @@ from ftkit.core.model import Record
 from ftkit.core.rank import Rank
 from ftkit.keeper.messages import Note
 from ftkit.runtime.telemetry import Timeline
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport import Progress
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class RankLog:
@@ -60,7 +59,7 @@ class RankLog:
         if plan.drifted:
             text = "%s diverged from %s at version %s; tensors that differ: %s"
             details = ", ".join(plan.drifted), ", ".join(plan.sources), plan.version, differing() or "unknown"
-            logger.warning(AboutResult(text), *details)
+            logger.warning(text, *details)
             self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
             if speaks:
                 self.log_event("diverged", text % details)

@@ -6,6 +6,7 @@ The module knows the names and callbacks of the parts. It does not know how the 
 from __future__ import annotations
 
 import hashlib
+import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -38,12 +39,11 @@ from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.tuning import Tuning
 from ftkit.runtime.state.untrained import unmark
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 Load = Callable[[object], None]
 Context = Callable[[], AbstractContextManager[None]]
@@ -308,11 +308,9 @@ class StateRegistry:
         if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
             self.has_warned_of_schedule = True
             logger.warning(
-                AboutResult(
-                    "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
-                    "A replica that rejoins would train with a different rate and diverge. Prepare or set up "
-                    "the scheduler together with the optimizer, or add it to the manager's state"
-                )
+                "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
+                "A replica that rejoins would train with a different rate and diverge. Prepare or set up "
+                "the scheduler together with the optimizer, or add it to the manager's state"
             )
 
     def is_rebuild(self, state: object, own: object = None) -> bool:

@@ -10,6 +10,7 @@ until the code has once changed them.
 from __future__ import annotations
 
 import copy
+import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -17,17 +18,16 @@ import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors, sketch
 from ftkit.runtime.state.tree import memory_of, tensors_in
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 from transport.state.subclasses import clone
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 MOST_BYTES = 2**30
 """How many bytes of tensors are copied to host memory, smallest first, before any is known to change."""
 MOST_TRAINED_BYTES = 2**24
 """The same limit for the trained models and their optimizers, which normally change only in a step."""
 
-_TOO_LARGE = AboutResult(
+_TOO_LARGE = (
     "the script has changed large tensors at the end of this epoch, of which ftkit has no earlier copy. A "
     "replica that continues from the state as it is now will repeat that change"
 )

@@ -14,17 +14,15 @@ import torch
 import xxhash
 
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
-from ftkit.telemetry.audible import AboutResult, ResultLogger
-
-logger = ResultLogger(__name__)
 
 Generators = Mapping[str, RandomGenerator]
 
 _VARIANT = "seed_variant_"
-_EQUAL_DRAWS = AboutResult(
+_EQUAL_DRAWS = (
     "the script draws random numbers between its loader and the forward pass. With planned_batch, all "
     "replicas get the same numbers there, although their seeds differ. If each batch needs its own, as for "
-    "noise or mixup, draw them within `ftkit.parts` or a framework's training_step"
+    "noise or mixup, draw them within `ftkit.parts` or a framework's training_step. Otherwise give all "
+    "replicas the same seed"
 )
 
 
@@ -121,14 +119,14 @@ class JobSeed:
         if is_common and self._differs and not self._has_warned:
             self._after_draw = generators, [one.hash(0) for one in generators.values()]
 
-    def check_draws(self, object_to: Callable[[str], None] | None = None) -> None:
+    def check_draws(self, object_to: Callable[[str], None]) -> None:
         """Report it if the script has drawn numbers since `begin_step` that differ between DDP's ranks."""
         if self._after_draw is not None:
             generators, hashes = self._after_draw
             self._after_draw = None
             if hashes != [one.hash(0) for one in generators.values()]:
                 self._has_warned = True
-                (object_to or logger.warning)(_EQUAL_DRAWS)
+                object_to(_EQUAL_DRAWS)
 
     def settle(self) -> None:
         """Keep the seed for the rest of the job."""

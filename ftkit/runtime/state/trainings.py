@@ -7,6 +7,7 @@ for such a trial is only a fallback for scripts that declare nothing.
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections import Counter
 
@@ -20,9 +21,8 @@ from ftkit.core.experiment import short_hash
 from ftkit.core.model import Run
 from ftkit.errors import FtkitError
 from ftkit.process.exit_code import stack
-from ftkit.telemetry.audible import ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _counts: Counter[tuple[str, ...]] = Counter()
 """How many trainings this process has ended under a job name and a replica id.

@@ -40,6 +40,8 @@ class Channel:
         self._survivors = survivors
         self._step = step
         self._connections = step.quorums.connections
+        self.settle = step.head_answers.settle
+        """Replaces the answer to one of the script's own calls with the job's, if the job has made it."""
 
     def _ask(
         self,
@@ -146,6 +148,7 @@ class Channel:
         totals = self.totals(values, by_all_ranks=by_all_ranks)
         if by_all_ranks and (self._step.started or self._step.committing):
             totals = self._add_planes(totals, len(values))
+        totals = self.settle(f"average {tag:.0f}", totals)
         if totals is None:
             if not self._step.rank.role.may_decide:  # The script should act as its peers have.
                 return {name: self._step.averages.get(name, own) for name, own in metrics.items()}

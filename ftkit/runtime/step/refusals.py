@@ -7,6 +7,7 @@ which commit nothing and raise `ConfigError`. A launcher does not restart them, 
 
 from __future__ import annotations
 
+import logging
 import re
 from contextlib import suppress
 
@@ -14,9 +15,8 @@ from ftkit.errors import ConfigError, GroupError
 from ftkit.process.exit_code import script_line
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.quorums import Quorums
-from ftkit.telemetry.audible import AboutResult, ResultLogger
 
-logger = ResultLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _OF_ANOTHER_RANK = "another rank has found a mistake in the script, and its error says what to change"
 
@@ -48,7 +48,7 @@ class Refusals(Feature):
         if reason not in self._own:
             self._own[reason] = _with_line(reason)
             if not self._may_stop:
-                logger.warning(AboutResult("%s"), reason)
+                logger.warning("%s", reason)
 
     def stop(self, reason: str) -> bool:
         """Stop the job in the running vote, and return whether that is allowed.

@@ -37,6 +37,7 @@ from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.default_plan import DefaultPlan
 from ftkit.runtime.step.drops import Drops
+from ftkit.runtime.step.head_answers import HeadAnswers
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.planned import PlannedBatch
 from ftkit.runtime.step.refusals import Refusals
@@ -118,7 +119,8 @@ class TrainingStep:
         self._previous_weight: float | None = None
         self._size_check = SizeCheck(quorums)
         self.refusals = Refusals(quorums)
-        quorums.features.add(self.refusals, self._size_check, self.passes.planned)
+        self.head_answers = HeadAnswers(self.refusals.add)
+        quorums.features.add(self.refusals, self._size_check, self.passes.planned, self.head_answers)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self.wait_for_salvage = self._salvager.wait_idle

@@ -546,3 +546,15 @@ def decay_for_a_pretrained_model(run):
             schedule.step()
             optimizer.zero_grad()
     return {}
+
+
+@situation(kind="ports", extended=True)
+def total_flos_counts_the_work_of_all_ranks(run):
+    class Counted(Regression):
+        main_input_name = "labels"
+
+        def num_parameters(self, exclude_embeddings):
+            return 10
+
+    trainer = Trainer(Counted(), arguments(run), train_dataset=rows(), callbacks=callbacks(run))
+    return train(trainer) | {"flos": trainer.state.total_flos}

@@ -720,3 +720,55 @@ def decay_with_manual_optimization(run):
             self.lr_schedulers().step()
 
     return fit(run, Manual())
+
+
+@situation(kind="loaders")
+def a_limit_of_validation_batches_covers_the_samples_of_all_ranks(run):
+    class Validated(Module):
+        def on_validation_end(self):
+            self.error = self.trainer.callback_metrics["error"]
+
+    module = Validated()
+    found = fit(run, module, validation=DataLoader(range(64, 80), 2), limit_val_batches=2)
+    return found | {"error": (module.error * 1e4).round()}
+
+
+@situation(kind="loaders", extended=True)
+def a_validation_sampler_of_the_script_covers_the_samples_of_all_ranks(run):
+    class Blocks(DistributedSampler):
+        def __iter__(self):
+            return iter(range(self.rank * self.num_samples, (self.rank + 1) * self.num_samples))
+
+    class Validated(Module):
+        def val_dataloader(self):
+            rows = range(64, 80)
+            return DataLoader(rows, 2, sampler=Blocks(rows, self.trainer.world_size, self.global_rank))
+
+        def on_validation_end(self):
+            self.error = self.trainer.callback_metrics["error"]
+
+    module = Validated()
+    return fit(run, module, limit_val_batches=1.0) | {"error": (module.error * 1e4).round()}
+
+
+@situation(kind="ports")
+def a_sum_in_fabrics_evaluation_counts_each_sample_once(run):
+    fabric, net = launched(run), mlp()
+    model, optimizer = fabric.setup(net), fabric.setup_optimizers(sgd(net.parameters()))
+    loader, validation = fabric.setup_dataloaders(loader_of(run), loader_of(run, range(64, 80)))
+    for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
+        model.train()
+        for batch in loader:
+            step = fabric.strategy.manager.current_step() if run.ftkit else 0
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            optimizer.zero_grad()
+            for rows in ftkit.parts(batch):
+                fabric.backward(mse(model(X[rows]), Y[rows]))
+            optimizer.step()
+            run.reached("after_step", step)
+        model.eval()
+        rows = torch.cat([*validation])
+        sums = {"count": torch.tensor(len(rows)), "total": X[rows].sum()}
+        found = {name: fabric.all_reduce(own, reduce_op="sum") for name, own in sums.items()}
+    return tensors_of(net) | found

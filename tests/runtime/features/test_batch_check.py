@@ -103,7 +103,7 @@ def test_a_leftover_sampler_is_refused_although_augmentation_makes_the_batches_d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("repeats", [True, False])
-def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog, repeats):
+def test_a_restarted_replica_that_repeats_its_data_is_refused(replicas, caplog, repeats):
     gone = threading.Event()
 
     def run(manager, i):
@@ -115,8 +115,8 @@ def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog,
         if i == 1:
             gone.set()
 
-    replicas(3, run, min_replicas=2)
-    assert caplog.text.count("repeats batches") == repeats
+    with pytest.raises(ConfigError, match="repeats batches") if repeats else nullcontext():
+        replicas(3, run, min_replicas=2)
     assert "identical batches" not in caplog.text
 
 

@@ -262,3 +262,21 @@ def test_a_sum_after_the_evaluation_of_one_of_two_models_gets_no_warning(replica
 
     replicas(1, train, expected_replicas=2, join_timeout=0.1)
     assert "torch.distributed" not in caplog.text
+
+
+@pytest.mark.parametrize("what", ["gradients", "bucket", "count"])
+def test_after_the_backward_pass_only_a_sum_of_gradients_is_accepted(replicas, group, caplog, what):
+    def train(manager, _):
+        net = nn.Linear(8, 2)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for _ in manager.steps(4):
+            model(torch.rand(8)).sum().backward()
+            gradients = [net.bias.grad, net.weight.grad]
+            bucket = torch.cat([one.flatten() for one in gradients])
+            for tensor in {"gradients": gradients, "bucket": [bucket], "count": [torch.ones(2)]}[what]:
+                dist.all_reduce(tensor)
+            optimizer.step()
+
+    with pytest.raises(ConfigError, match="all_reduce at") if what == "count" else nullcontext():
+        replicas(2, train)
+    assert "all_reduce" not in caplog.text
