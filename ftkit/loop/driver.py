@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 from ftkit.core.role import Role, RoleEvent
 from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.errors import FtkitError
+from ftkit.loop.body import Body
 from ftkit.loop.epoch_loaders import EpochLoaders
-from ftkit.loop.iterations import Iterations
+from ftkit.loop.iterations import Iterations, is_undone
 from ftkit.loop.lone_exit import LoneExit
 from ftkit.loop.lost_calls import LostCalls
 from ftkit.loop.repeats import undone, without_new_groups
@@ -120,6 +121,8 @@ class Loops(Feature):
         self.release_heals = survivors.release_heals
         self.epoch_loaders = EpochLoaders(script, step)
         self.iterations = Iterations(step, self.warn)
+        self._body = Body(step, self._large_state)
+        step.quorums.features.add(self._body)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_iteration: list[Callable[[], Callable[[], None]]] = []
@@ -149,6 +152,10 @@ class Loops(Feature):
         """Whether a plain loop over `ftkit.DataLoader` runs, whose dicts may count the failed steps."""
         return self._has_plain_loop and not self._step.passes.has_loop
 
+    def _large_state(self) -> list[Any]:
+        parts = [*self.iterations.covered(), *filter(is_undone, self._state.objects.by_name.values())]
+        return [*{id(part): part for part in parts if not self.small.holds(part)}.values()]
+
     def warn(self, message: str, *arguments: object) -> None:
         """Log a warning, unless it was logged before."""
         if message not in self._warned:
@@ -164,10 +171,12 @@ class Loops(Feature):
                     self._repeats.close()
                 case Do.MARK:
                     self._mark = self.small.savepoint(only_schedules=self._undoes_only_schedules)
+                    self._body.renew()
                 case Do.RESTORE:
                     if self._undoes_only_schedules:
                         self._lost.before_undo(self._mark)
                     self._mark.restore()
+                    self._body.restore()
                 case Do.PROTECT:
                     if not self._is_rehearsal:  # Otherwise a heal follows.
                         self._repeats.enter_context(undone(self._state))
@@ -409,6 +418,8 @@ class Loops(Feature):
         """
         self._driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._carry_out(self.script.end_batch(name))
+        if self.script.is_undo_due:
+            self._body.end()
         start = partial(self._driver.start_step, has_joined=True)
         for enter in (None,) if self._step.started else (self._driver.join, start, None):
             if not self.script.admit(name, has_ended=has_ended()):
@@ -420,6 +431,8 @@ class Loops(Feature):
         self._saved = None
         if actions := self.script.begin_batch():
             self._carry_out(actions)
+            if not (self._is_rehearsal or self._driver.is_local):
+                self._body.begin()
             for schedule in self.small.schedules():
                 if (left := steps_left(schedule)) < 1:  # The script's next call repeats the last step.
                     schedule.last_epoch += left - 1

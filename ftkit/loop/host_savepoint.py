@@ -56,7 +56,7 @@ class WriteHistory:
 
     def constant(self, parts: Sequence[object]) -> list[Tensor]:
         """Return the frozen parameters that the script is not known to change."""
-        return [p for p in dict.fromkeys(_frozen(parts)) if self._sums.get(p, 0) is not None]
+        return [p for p in dict.fromkeys(frozen_parameters(parts)) if self._sums.get(p, 0) is not None]
 
     def has_changed(self, parameter: Tensor, sums: tuple[int, ...]) -> bool:
         """Compare a frozen parameter's checksum with its first one, and remember a difference."""
@@ -70,7 +70,8 @@ class WriteHistory:
             del self._sums[parameter]
 
 
-def _frozen(parts: Sequence[object]) -> Iterator[Tensor]:
+def frozen_parameters(parts: Sequence[object]) -> Iterator[Tensor]:
+    """Yield the large parameters of these models that these optimizers neither train nor mirror."""
     trained: set[Tensor] = set()
     for optimizer in (part for part in parts if isinstance(part, torch.optim.Optimizer)):
         # A GAN may freeze all until their turn.

@@ -48,7 +48,7 @@ def part_of(owner: Any) -> tuple[Callable[[Any], None], Callable[[], Any]]:
     return partial(load_object, owner), owner.state_dict
 
 
-def _is_undone(item: object) -> bool:
+def is_undone(item: object) -> bool:
     """Return whether to copy an object in `state`. Loaders rewind streams, and dicts are small state."""
     return isinstance(item, torch.nn.Module) or not isinstance(item, Iterable | PlainDict)
 
@@ -79,7 +79,7 @@ class Iterations(Feature):
 
     def cover(self, runtime: AdapterInterface, parts: Callable[[], Iterable[Any]]) -> None:
         """Include `parts()` and the objects in `state` in each savepoint. Until then, none is taken."""
-        self._parts.append(lambda: [*parts(), *filter(_is_undone, runtime.objects().values())])
+        self._parts.append(lambda: [*parts(), *filter(is_undone, runtime.objects().values())])
 
     @property
     def must_repeat(self) -> bool:
@@ -104,11 +104,12 @@ class Iterations(Feature):
             self._save()
 
     def _is_small(self) -> bool:
-        parts = self._covered()
+        parts = self.covered()
         states = [save() for _, save in map(part_of, parts)]
         return _size_of(tensors_in(states)) - _size_of(self._writes.constant(parts)) <= FIRST_BATCH_BYTES
 
-    def _covered(self) -> list[Any]:
+    def covered(self) -> list[Any]:
+        """Return the objects of a savepoint."""
         return [*{id(part): part for find in self._parts for part in find()}.values()]
 
     def _trained(self) -> list[torch.Tensor]:
@@ -117,7 +118,7 @@ class Iterations(Feature):
 
     def _save(self) -> None:
         self._machine.open(can_undo=True)
-        parts = self._covered()
+        parts = self.covered()
         states = [(save(), load) for load, save in map(part_of, parts)]  # FSDP2 reshards.
         self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
         small = self._small()

@@ -56,6 +56,10 @@ class SmallState:
         """Include a scheduler that is not replicated through `state=`, or a metric."""
         self._schedules.append(schedule)
 
+    def holds(self, item: object) -> bool:
+        """Return whether an object is a part of the small state."""
+        return any(item is own for own in self._items().values())
+
     def schedules(self) -> list[Any]:
         """Return all schedulers."""
         return [item for item in self._items().values() if is_scheduler(item)]

@@ -171,13 +171,6 @@ MISTAKES = (
         },
     ),
     Mistake(
-        "unguarded-ema",
-        7,
-        "averaged",
-        "committed|current_step",
-        {_OWN: ((r"if (optimizer.committed|manager.current_step\(\) > before):\n +", ""),)},
-    ),
-    Mistake(
         "ema-before-the-update",
         7,
         "averaged",

@@ -84,7 +84,7 @@ def test_the_wrong_ports_break_each_rule(all_ports):
 
 
 def test_the_score_does_not_count_an_inconclusive_or_crashed_check_as_a_find(all_ports):
-    port = next(port for port in all_ports if port.name == "plain-unguarded-ema-noisy")
+    port = next(port for port in all_ports if port.name == "lightning-ema-before-the-update-noisy")
     results = [(0, ""), (1, "test optimizer.committed"), (1, "prepare the loader"), (1, ""), (2, ""), (3, "")]
     grades = [grade(port, Result(port.name, code, "", advice)) for code, advice in results]
     assert grades == ["MISSED", "found", "found, with other advice", *["NOT CHECKED"] * 2, "inconclusive"]
@@ -97,7 +97,7 @@ def test_the_score_does_not_count_an_inconclusive_or_crashed_check_as_a_find(all
 @pytest.mark.parametrize(
     ("spec", "right", "wrong", "kind"),
     [
-        (Spec(ema=True, faults=(Fault("error", 5),)), "if optimizer.committed:", "if True:", "ema"),
+        (Spec(ema=True, faults=(Fault("error", 5),)), 'manager.register_state({"ema": ema})', "", "ema"),
         (Spec(loader="shuffle", seeding="none"), "loader = ftkit.prepare(manager, loader)", "", "epochs"),
         (
             # A victim that returns in the first epoch would compute the right value by itself.

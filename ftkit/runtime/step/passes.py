@@ -54,6 +54,9 @@ class Averager(Protocol):
     def finish_reductions(self, stack: ExitStack) -> None:
         """Until `stack` is closed, let no backward pass end while FSDP2 may still write to a gradient."""
 
+    def own_buffers(self) -> list[torch.Tensor]:
+        """Return the buffers that this wrapper restores after a failed step."""
+
     def back_up_buffers(self) -> Callable[[], None]:
         """Return a function that undoes what later passes do to the buffers and to the extra state."""
 

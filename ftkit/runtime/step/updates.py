@@ -22,6 +22,7 @@ class Wrapper(Protocol):
     """The part of `ftkit.Optimizer` that this module uses."""
 
     optimizer: torch.optim.Optimizer
+    updates_before_vote: bool
 
     def has_new_gradients(self) -> bool:
         """Return whether this optimizer has a gradient that still needs averaging.
