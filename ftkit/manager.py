@@ -461,18 +461,21 @@ class Manager:
 
         The result is False whenever the script runs code whose effects ftkit will discard. An adapter for a
         framework should then not log, make decisions such as stopping early, or retry the step. There are
-        four such cases:
+        five such cases:
 
         * A joining replica rehearses a step (see `join`).
         * The data loop runs its one uncommitted batch after a resume at the end of an epoch.
         * This replica runs the rest of an epoch that its peers have already finished.
-        * `ftkit.parts` runs a batch an extra time in the job's first step, as a trial.
+        * `ftkit.parts` runs a batch an extra time in the job's first step, as a trial. If a collective
+          may have added up what the script has counted in it, the rest of that step is discarded too.
+        * `ftkit.parts` runs a filler, because a planned rank has no data left. The rest of the step counts.
 
         A result of True does not mean that the step will succeed. `on_abort` reports a failed step.
         """
         step = self._engine.step
-        is_trial = step.passes.planned.in_trial or step.passes.planned.has_summed_trial
-        return self._engine.adapters.counts and step.rank.role.may_decide and not is_trial
+        return (
+            step.passes.planned.ask_if_counts() and self._engine.adapters.counts and step.rank.role.may_decide
+        )
 
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.

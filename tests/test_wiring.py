@@ -77,7 +77,7 @@ def test_only_the_files_in_the_manual_inspect_the_interpreter():
         if inspects(path.read_text(encoding="utf-8"))
     }
     assert found == listed
-    assert len(found) <= 14
+    assert len(found) <= 15
 
 
 def test_the_check_sees_an_inspection_under_any_import():

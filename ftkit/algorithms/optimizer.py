@@ -38,6 +38,7 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
+from ftkit.runtime.state.torch_inside import note_step_call
 
 logger = logging.getLogger(__name__)
 
@@ -394,7 +395,10 @@ class Optimizer(torch.optim.Optimizer):
 
     def _vote(self) -> bool:
         vars(self)["committed"] = False  # This bypasses `__setattr__`, because it runs in every step.
-        return self._updates.vote(self.optimizer, self._manager)
+        if not (is_committed := self._updates.vote(self.optimizer, self._manager)):
+            for member in (self.optimizer, *members_of(self.optimizer)):
+                note_step_call(member)
+        return is_committed
 
     @contextmanager
     def _applying(self) -> Iterator[None]:

@@ -585,7 +585,8 @@ class Replica:
             self._held_back = self._model.is_sharded and not step.is_last
             self._owes_in = self._passes.step  # some schedules write gradients without calling hooks
             if not (self._passes.by_hand or self._passes.defers):
-                self.average()
+                with self._passes.planned.own_collectives():
+                    self.average()
 
     # -- a backward pass -----------------------------------------------------------------------------
 

@@ -56,8 +56,6 @@ class Drawn:
     """Names the random numbers of the code around the parts, or is empty if the script keeps its own."""
     generators: Generators = field(default_factory=dict)
     """The generators that each part seeds."""
-    is_thorough: bool = False
-    """Whether to run the costly checks of `PartWatch`."""
 
     @property
     def batch(self) -> Any:

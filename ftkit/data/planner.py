@@ -118,8 +118,6 @@ class Planner(Unplanned):
         """Whether the job has named the price of an absence. This is replicated."""
         self._is_new = True
         """Whether this process has yet to commit a batch. Until then, the costly checks run."""
-        self._has_watched = False
-        """Whether it has committed a batch whose parts were watched thoroughly."""
         self._generators: Generators = {}
         self._globals: Generators = {}
         self._is_own = False
@@ -130,7 +128,6 @@ class Planner(Unplanned):
         if self._is_new and self._generators:  # The step has drawn from this loader.
             self._is_new = False
             self._seed.settle()
-        self._has_watched |= self._passes.planned.may_lack and not self._is_new
 
     def agree(self) -> None:
         """Before a draw, adopt the first member's seed, unless the job has its seed already."""
@@ -255,7 +252,7 @@ class Planner(Unplanned):
             key, self._globals, is_common=planned.may_lack or (planned.is_default and self._is_new)
         )
         self._passes.note_parts(draw, len(own))
-        return Drawn(draw, [*extra, first], left, key, self._generators, not self._has_watched)
+        return Drawn(draw, [*extra, first], left, key, self._generators)
 
     def state_dict(self) -> dict[str, Any]:
         """Return whether the job has named its price."""

@@ -124,13 +124,13 @@ class PartRunner:
     @contextmanager
     def _open_plain(self) -> Iterator[None]:
         """Collect the logs of a step that needs all replicas, because the epoch's totals are kept here."""
-        self._planned.note_parts()
-        if self._drawn is None:
-            yield
-            return
-        own = self._drawn.parts[-1]
-        with self.logs.collecting(own, own.batch, is_own=True):
-            yield
+        with passes_of(self._manager).plain_part():
+            if self._drawn is None:
+                yield
+                return
+            own = self._drawn.parts[-1]
+            with self.logs.collecting(own, own.batch, is_own=True):
+                yield
         self.logs.share()
 
     def make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

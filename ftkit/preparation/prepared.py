@@ -340,8 +340,7 @@ class _TrainingBatches:
         return [Parts(self._prepared.manager, drawn, self._traces, self.move)]
 
     def _open_plain(self) -> AbstractContextManager[None]:
-        self._planned.note_parts()
-        return nullcontext()
+        return passes_of(self._prepared.manager).plain_part()
 
     def _check_length(self) -> None:
         loops = self._loops

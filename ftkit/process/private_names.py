@@ -71,7 +71,7 @@ NAMES = {
             "_optimizer_step_pre_hooks"
         ),
         ".optim:Adam": "_step_supports_amp_scaling",
-        ".optim.lr_scheduler:": "_wrapped_by_lr_sched",
+        ".optim.lr_scheduler:": "_opt_called _wrapped_by_lr_sched",
         ".optim.optimizer:": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
         ".utils._python_dispatch:": "is_traceable_wrapper_subclass",
         ".utils._pytree:": "tree_leaves tree_map_only",

@@ -53,6 +53,20 @@ def edits_gradients(first):
     return run
 
 
+def reads_gradients(model, item, _step):
+    """Nothing shows while each rank has one part, which finds no gradient."""
+    for batch in ftkit.parts(item):
+        gradient = next(model.parameters()).grad
+        loss_of(model, batch if gradient is None else batch + gradient[0]).backward()
+
+
+def adds_up(model, item, _step):
+    scale = 0
+    for batch in ftkit.parts(item):
+        scale += len(batch) / 4
+        (scale * loss_of(model, batch)).backward()
+
+
 def ordered():
     return DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS, 1, 0, shuffle=False))
 
@@ -118,8 +132,17 @@ def test_a_loop_over_parts_takes_over_and_needs_no_advice(with_restart, caplog):
         (reads_the_item, "can be read only within the loop over its parts"),
         (edits_gradients(0), "only backward() may change the gradients"),
         (edits_gradients(3), "only backward() may change the gradients"),
+        (reads_gradients, "the script has read it"),
+        (adds_up, "the variable `scale` adds up"),
     ],
-    ids=["no parts", "reads the item", "edits gradients", "edits gradients first in the absence"],
+    ids=[
+        "no parts",
+        "reads the item",
+        "edits gradients",
+        "edits gradients first in the absence",
+        "reads gradients",
+        "adds up",
+    ],
 )
 def test_any_other_script_waits_for_the_restart_and_says_why(with_restart, caplog, passes, words):
     start = network()

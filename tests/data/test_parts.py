@@ -157,7 +157,7 @@ def with_sum_before(manager, model, item):
     count = ftkit.PlannedSum(manager)
     for batch in ftkit.parts(item):
         count.add((batch > 0).sum())
-    total = count.total()
+    total = int(count.total())
     for batch in ftkit.parts(item):
         (per_positive(model, batch)[0] * manager.planned_world_size / total).backward()
 
@@ -168,7 +168,7 @@ def with_sum_after(manager, model, item):
         loss, number = per_positive(model, batch)
         count.add(number)
         loss.backward()
-    rescale(model, manager.planned_world_size / count.total())
+    rescale(model, manager.planned_world_size / int(count.total()))
 
 
 def with_own_sum(manager, model, item):

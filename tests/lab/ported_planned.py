@@ -41,7 +41,7 @@ for _ in epochs(3):
         optimizer.zero_grad()
         for batch in [item] if has("no-parts") else ftkit.parts(item):
             loss = (model(batch) - batch.sum(1, keepdim=True)).square().mean()
-            if has("running-mean"):
+            if has("running-mean") and loss.isfinite():  # The job itself refuses an unconditional sum.
                 mean = 0.9 * mean + 0.1 * loss.item()
                 loss = loss / mean
             if has("mapped"):

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from functools import reduce
+from itertools import compress
+
 import torch
 
+from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.state.torch_inside import uncompiled
 
@@ -11,6 +15,14 @@ _OUTSIDE = (
     "with planned_batch, call PlannedSum.add within `for batch in ftkit.parts(item)`. Outside of that loop, "
     "the sum would cover only one batch of each rank that is present"
 )
+_SHAPES = (
+    "the values of a PlannedSum must have one shape on all ranks, but this rank has added a tensor of %s"
+)
+_TYPES = (
+    *(torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
+    *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
+)
+_MOST_DIMS = 8
 
 
 class PlannedSum:
@@ -32,9 +44,10 @@ class PlannedSum:
         self._runtime = loader_interface(manager)
         self._passes = passes_of(manager)
         self._own: float | torch.Tensor = 0.0
+        self._types: set[torch.dtype] = set()
 
     def add(self, value: float | torch.Tensor) -> None:
-        """Add the number of the running batch. This call waits neither for a peer nor for a GPU.
+        """Add the number or tensor of the running batch. This call waits neither for a peer nor for a GPU.
 
         Raises:
             ConfigError: the script has set a plan, and the call is outside of `ftkit.parts`.
@@ -42,19 +55,57 @@ class PlannedSum:
         planned = self._passes.planned
         if planned.may_lack and self._runtime.counts and not planned.in_part:
             planned.object_to(_OUTSIDE)
-        if not (planned.in_trial or self._passes.stands_in):
-            is_tensor = isinstance(value, torch.Tensor)
-            self._own = self._own + (torch.as_tensor(value).detach().double() if is_tensor else value)
+        counts = not (planned.in_trial or self._passes.stands_in)
+        if isinstance(value, torch.Tensor):  # Even a filler shows the total's type, shape and device.
+            self._types.add(value.dtype if value.dtype in _TYPES else torch.int64)
+            value = value.detach().double()
+            self._own = self._own + (value if counts else torch.zeros_like(value))
+        elif counts:
+            self._own = self._own + value
 
     @uncompiled
-    def total(self) -> float:
+    def total(self) -> float | torch.Tensor:
         """Return the sum over all ranks, which must all make this call.
 
+        The sum of tensors has their type, shape and device, and no gradient. Booleans are counted in int64.
+        The sum of Python's numbers is a float.
+
         Call it before `optimizer.step()`. If a replica fails, the step is then repeated, and the result of
-        the failed attempt is a placeholder that is not zero. After the update, the sum would lack the
+        the failed attempt is a placeholder that has no zero. After the update, the sum would lack the
         batches of a replica that has just failed.
+
+        Raises:
+            ConfigError: the ranks have added tensors of different shapes.
         """
-        own = float(self._own)
+        own = self._own
+        shape = [*own.shape] if isinstance(own, torch.Tensor) else []
+        device = own.device if isinstance(own, torch.Tensor) else None
+        # A rank whose parts have added nothing learns from this first message what its peers have added.
+        head = [
+            0.0 if shape else float(own),
+            bool(shape),
+            len(shape),
+            device is not None and device.type != "cpu",
+        ]
+        head += [one in self._types for one in _TYPES] + (shape + [0] * _MOST_DIMS)[:_MOST_DIMS]
         with self._runtime.channel() as channel:
-            found = channel.sum([own])
-        return (own or 1.0) if found is None else found[0]
+            found = channel.sum(head)
+            number, num_shaped, num_dims, num_on_gpus, *rest = found or head
+            values = [number]
+            if num_shaped:
+                common = [round(size / num_shaped) for size in rest[len(_TYPES) :]][
+                    : round(num_dims / num_shaped)
+                ]
+                if shape and shape != common:
+                    raise ConfigError(_SHAPES % shape)
+                shape = common
+                values = torch.as_tensor(own, dtype=torch.float64).expand(shape).flatten().tolist()
+                found = found and channel.sum(values)
+                values = found or values
+        if found is None:
+            values = [one or 1.0 for one in values]
+        if not (types := [*compress(_TYPES, rest)]):
+            return values[0]
+        device = device or (torch.accelerator.current_accelerator() if num_on_gpus else torch.device("cpu"))
+        total = torch.tensor(values, dtype=torch.float64, device="cpu").view(shape)
+        return total.to(device, reduce(torch.promote_types, types))

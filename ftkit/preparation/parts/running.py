@@ -27,6 +27,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
 from ftkit.preparation.parts.origins import Origins
 from ftkit.preparation.parts.traces import Traces
+from ftkit.preparation.parts.variables import Variables
 from ftkit.preparation.parts.watch import PartWatch, marks_of
 from ftkit.preparation.torch_inside import map_instances
 from ftkit.runtime.checks.batch_check import tensors_within
@@ -74,7 +75,9 @@ class Parts:
         self._traces = traces
         self._move = move
         self._origins = Origins(self._passes.planned.object_to)
+        self._variables = Variables(self._passes.planned)
         self._destination: tuple[torch.device, dict[str, Any]] | None = None
+        self._is_thorough: bool | None = None
 
     def _read(self) -> Any:
         """Return the own batch to a script that uses this item as a batch, unless it has set a plan."""
@@ -137,11 +140,19 @@ class Parts:
 
     def open(self) -> Generator[Any, None, None]:
         """Yield the batches to the script's own loop."""
-        if self._drawn.parts[0].is_trial:
-            self._passes.planned.show_trial()
         with closing(self.run()) as running:
-            for _, batch in running:
-                yield batch
+            if self._passes.planned.may_lack and self._watches_thoroughly():
+                yield from self._variables.watch(running)
+            else:
+                for _, batch in running:
+                    yield batch
+
+    def _watches_thoroughly(self) -> bool:
+        """Return whether the costly checks run. All loops over one draw get the same answer."""
+        if self._is_thorough is None:
+            step = loader_interface(self._manager).current_step()
+            self._is_thorough = self._traces.thoroughness.is_due(step, self._drawn.parts)
+        return self._is_thorough
 
     def run(self) -> Generator[tuple[LoadedPart, Any], None, None]:
         """Yield the parts with their batches. The gradients then grow by the mean over the planned ranks."""
@@ -174,9 +185,12 @@ class Parts:
         drawn = self._drawn
         lacking = [p for p in parameters if p.is_cuda and p.grad is None] if len(drawn.parts) > 1 else []
         undoing = self._traces.begin()
-        watched = [*parameters, *self._traces.other_parameters()] if drawn.is_thorough else parameters
-        begin_watch = partial(PartWatch, watched, self._passes, is_thorough=drawn.is_thorough)
+        is_thorough = self._watches_thoroughly()
+        watched = [*parameters, *self._traces.other_parameters()] if is_thorough else parameters
+        begin_watch = partial(PartWatch, watched, self._passes, is_thorough=is_thorough)
         watch = begin_watch()
+        if is_thorough:
+            self._traces.thoroughness.note_weights(watch.weights)
         num_backwards = []
         self._origins.begin_loop()
         for part in drawn.parts:
@@ -302,9 +316,9 @@ def parts(batch: T) -> Iterator[T]:
     With `planned_batch=False`, or during an evaluation, this function yields `batch` once.
 
     Raises:
-        ConfigError: the body of the loop changes gradients other than through `backward()`, changes a
-            parameter, steps an optimizer, or runs a collective. A job that has set no plan waits for absent
-            replicas instead. Leaving the loop early fails the step.
+        ConfigError: the body of the loop reads gradients, changes them other than through `backward()`,
+            changes a parameter, adds to a variable, steps an optimizer, or runs a collective. A job that has
+            set no plan waits for absent replicas instead. Leaving the loop early fails the step.
     """
     if not isinstance(batch, Parts):
         is_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()

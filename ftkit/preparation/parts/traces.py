@@ -20,6 +20,7 @@ from torch import nn
 
 from ftkit.loop.savepoint import CONSTANTS, CONTAINERS, Savepoint
 from ftkit.manager import Manager, passes_of, state_of
+from ftkit.preparation.parts.watch import Thoroughness
 from ftkit.runtime.state.generators import RandomGenerator
 from ftkit.runtime.state.hidden import report
 from ftkit.runtime.state.objects import load_object, save_object
@@ -115,6 +116,7 @@ class Traces:
     def __init__(self, manager: Manager) -> None:
         self._passes = passes_of(manager)
         self._objects = state_of(manager).objects
+        self.thoroughness = Thoroughness()
         self._holders: Sequence[object] = ()
         self._ignored = _OF_TORCH
         self._is_learning = True

@@ -28,6 +28,11 @@ def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
+def note_step_call(optimizer: torch.optim.Optimizer) -> None:
+    """Tell the schedulers that the script has called `step`, so that they do not warn about the order."""
+    vars(optimizer)["_opt_called"] = True
+
+
 def has_state_dict_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether a hook runs when an optimizer of torch is saved or loaded."""
     return bool(

@@ -314,11 +314,22 @@ class Passes:
         self.planned.in_part = self.planned.may_lack
         self.planned.in_trial = is_trial
         self.more_follow = not is_last
-        self.is_muted = self.stands_in = is_filler
+        self.is_muted = self.stands_in = self.planned.in_filler = is_filler
         try:
             yield
         finally:
             self.planned.in_part = self.planned.in_trial = self.more_follow = self.is_muted = False
+            self.planned.in_filler = False
+
+    @contextmanager
+    def plain_part(self) -> Iterator[None]:
+        """Record that the script runs a plain batch within `ftkit.parts`."""
+        self.planned.note_parts()
+        self.planned.in_filler = self.stands_in
+        try:
+            yield
+        finally:
+            self.planned.in_filler = False
 
     def note_parts(self, draw: Draw, own: int) -> None:
         """Record a draw, and how many of its parts this rank runs."""

@@ -60,8 +60,14 @@ class PlannedBatch(Feature):
         """Whether a part is running in such a job."""
         self.in_trial = False
         """Whether that part is the trial of a job's first step, which does not count."""
+        self.in_filler = False
+        """Whether a part is running whose batch is a filler, in any job."""
+        self._knows_trial = False
+        """Whether the script has asked in the running trial whether that counts."""
         self._has_shown_trial = False
-        """Whether the script's own loop has got a trial in the running step."""
+        """Whether the script's own loop may have counted a trial in the running step."""
+        self._own_sum = ""
+        """The objection to a variable that adds up over the parts. A later collective withdraws it."""
         self.has_summed_trial = False
         """Whether the script has run a collective since then, so that the step must be repeated."""
         self._skips_trial = False
@@ -133,6 +139,7 @@ class PlannedBatch(Feature):
         """Reset the record for a new step."""
         self.loads = Loads()
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
+        self._own_sum = ""
 
     def note_skip(self) -> bool:
         """Let the next quorum average late, because a part may have skipped a backward pass.
@@ -155,14 +162,28 @@ class PlannedBatch(Feature):
         if self.takes_over:
             self.seed.begin_body(number)
 
-    def show_trial(self) -> None:
-        """Record that the script's own loop gets a trial, which its variables may count as a batch."""
-        self._has_shown_trial = True
+    def ask_if_counts(self) -> bool:
+        """Tell the script whether the job keeps the running part or step, as far as the plan decides that."""
+        self._knows_trial |= self.in_trial
+        return not (self.in_trial or self.in_filler or self.has_summed_trial)
+
+    def end_trial(self, *, is_guarded: bool) -> None:
+        """Record that the script's own loop has run a trial, which its variables may count as a batch.
+
+        A script has left the trial out if it has asked, and its source shows no sum that ignores the answer.
+        """
+        self._has_shown_trial |= not (self._knows_trial and is_guarded)
+        self._knows_trial = False
+
+    def note_own_sum(self, why: str) -> None:
+        """Object at the vote to a sum over this rank's parts, unless the script adds up the ranks' sums."""
+        self._own_sum = self._own_sum or why
 
     def note_sum(self) -> None:
         """Record a collective of the script. Only that can turn such a count into a number for the model."""
-        if self._has_shown_trial and backward_id() == OUTSIDE:
-            self.has_summed_trial = True
+        if (self._has_shown_trial or self._own_sum) and backward_id() == OUTSIDE:
+            self.has_summed_trial |= self._has_shown_trial
+            self._own_sum = ""
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""
@@ -186,15 +207,17 @@ class PlannedBatch(Feature):
     @contextmanager
     def own_collectives(self) -> Iterator[None]:
         """Let ftkit run collectives between the parts, or in the own part, of which each rank has one."""
-        before = self.in_part, self._has_shown_trial
+        before = self.in_part, self._has_shown_trial, self._own_sum
         self.in_part = self._has_shown_trial = False
         try:
             yield
         finally:
-            self.in_part, self._has_shown_trial = before
+            self.in_part, self._has_shown_trial, self._own_sum = before
 
     def check_step(self, *, is_first: bool) -> None:
         """Refuse a step whose gradients do not come from parts. `is_first` means the job's first step."""
         if self.has_stray_pass or (is_first and self.fraction is None):
             self.object_to(USE_PARTS)
+        if self._own_sum:
+            self.object_to(self._own_sum)
         self._skips_trial |= self.has_summed_trial

@@ -71,7 +71,7 @@ def lbfgs_with_a_line_search(run):
                 loss.backward()
                 if run.is_planned:
                     total.add(loss)
-            return torch.tensor(total.total() / run.size) if run.is_planned else loss
+            return total.total() / run.size if run.is_planned else loss
 
         loop.step(closure=closure)
     return loop.finish()
