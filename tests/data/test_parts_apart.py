@@ -101,6 +101,16 @@ def test_few_steps_pay_for_the_checksums(stride, expected):
     assert found == expected
 
 
+def test_weights_that_never_change_do_not_keep_the_checksums_on():
+    thoroughness, found = Thoroughness(), []
+    weights = marks_of([torch.zeros(2)], reads=True)
+    for step in range(40):
+        if thoroughness.is_due(step, [LoadedPart(None, 0)]):
+            thoroughness.note_weights(weights)
+            found.append(step)
+    assert found == [*range(17), 32]
+
+
 # -- gradients -----------------------------------------------------------------------------------------
 
 
@@ -120,7 +130,11 @@ def after_backward(read):
 @pytest.mark.parametrize("present", [1, 2])
 @pytest.mark.parametrize(
     "body",
-    [steers_by_gradient, after_backward(nn.utils.get_total_norm), after_backward(lambda all: all[-1].cpu().item())],
+    [
+        steers_by_gradient,
+        after_backward(nn.utils.get_total_norm),
+        after_backward(lambda all: all[-1].cpu().item()),
+    ],
     ids=["before the pass", "a norm", "a number"],
 )
 def test_a_part_that_reads_a_gradient_is_refused_in_the_first_step(replicas, present, body):

@@ -96,9 +96,10 @@ def _restart(job: Job, settings: dict, index: int, survivors: list[Process]) -> 
 
 
 def run_to_refusal(situation: Situation, folder: Path, etcd: str, error: str) -> None:
-    """Require that each rank ends with this error, before the job has committed a step."""
+    """Require that each rank ends with this error, before the job has committed a step that breaks a rule."""
     with Job(situation, folder) as job:
         (folder / "back").touch()
         ranks = _start_all(job, _settings(situation, etcd), None)
         require_refusal(job, error)
-        job.require(not any(map(_commits, ranks)), "the error came only after the first step")
+        is_in_time = all(len(_commits(p)) <= situation.steps_before_refusal for p in ranks)
+        job.require(is_in_time, "the error came only after the first step that breaks the rule")

@@ -11,6 +11,7 @@ RULES = {
     ("change of a parameter", "no parameter may change"): """
         layer_that_clamps_its_weight_in_forward momentum_encoder_updated_in_forward
         embedding_with_max_norm_trains_to_the_end data_dependent_initialization_trains_to_the_end
+        weights_that_one_late_forward_pass_resets_train_to_the_end
         distillation_from_a_moving_teacher_with_a_kill_at_an_epochs_end""",
     ("A collective", "a collective cannot run"): """
         contrastive_loss_over_gathered_rows accelerate_with_a_teacher_a_registered_ema_and_gathers""",

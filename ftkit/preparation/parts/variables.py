@@ -13,10 +13,10 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from functools import cache
-from inspect import CO_OPTIMIZED
+from inspect import CO_OPTIMIZED, currentframe
 from numbers import Number
 from types import FrameType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 import torch
 
@@ -166,7 +166,7 @@ class Variables:
 
     def watch(self, parts: Iterable[tuple[LoadedPart, T]]) -> Iterator[T]:
         """Yield the batches to the script's loop, which is the caller, and check what each part has done."""
-        frame = sys._getframe()
+        frame = cast(FrameType, currentframe())
         while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("ftkit", "torch"):
             frame = frame.f_back
         path = frame.f_code.co_filename

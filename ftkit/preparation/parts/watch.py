@@ -49,6 +49,8 @@ _SHARED_GRAPH = (
     "update (docs/planned-batch.md)"
 )
 _FIRST_UPDATES = 3
+_MOST_FIRST_STEPS = 16
+"""Weights that stay as they are for longer, as with a rate of zero, must not slow down every step."""
 _TO_PYTHON = re.compile(r"item|tolist|numpy|equal|allclose|__(bool|float|repr|format|array)__")
 """The functions that read a tensor's values, and return no tensor."""
 
@@ -81,14 +83,14 @@ class Thoroughness:
         self._step = self._noted_in = -1
         """The latest thorough step, and the latest one whose weights were compared."""
         self._sums: dict[int, object] = {}
-        self._num_updates = 0
+        self._num_steps = self._num_updates = 0
         self._has_seen_extra = False
 
     def is_due(self, step: int, parts: Sequence[LoadedPart]) -> bool:
         """Return whether to check a draw: at first, at each power of two, and at the first extra batch."""
         has_extra = len(parts) > 1 and not parts[0].is_trial
         if (
-            self._num_updates < _FIRST_UPDATES
+            (self._num_updates < _FIRST_UPDATES and self._num_steps < _MOST_FIRST_STEPS)
             or step.bit_length() != self._step.bit_length()  # An iteration may make several steps.
             or has_extra > self._has_seen_extra
             or parts[0].is_trial
@@ -101,6 +103,7 @@ class Thoroughness:
         """Count an update if a thorough step begins with other weights than the previous one."""
         if self._noted_in != self._step:
             self._noted_in = self._step
+            self._num_steps += 1
             self._num_updates += any(self._sums.get(key, new) != new for key, new in weights.sums.items())
             self._sums |= weights.sums
 
@@ -124,10 +127,11 @@ class _Shown(torch.Tensor):
         result = run(*args, **kwargs)
         if result is found[0].gradient:  # `model.to(device)` passes each gradient through such a call.
             return found[0]
-        name = getattr(run.__self__ if run.__name__ == "__get__" else run, "__name__", "")
-        # The compiler looks at each gradient's shape and `_base`.
-        has_values = next(tensors_within(result), None) is not None and not name.endswith(("_base", "_like"))
-        if has_values or _TO_PYTHON.fullmatch(name):
+        is_attribute = run.__name__ == "__get__"
+        name = getattr(run.__self__ if is_attribute else run, "__name__", "")
+        # The compiler looks at the private attributes of each gradient.
+        is_metadata = name.startswith("_") if is_attribute else re.fullmatch(r"\w+_like|new_\w+", name)
+        if not is_metadata and ([*tensors_within(result)] or _TO_PYTHON.fullmatch(name)):
             found[0].on_read()
         return result
 

@@ -168,7 +168,7 @@ def data_dependent_initialization_trains_to_the_end(run):
     return {"steps": Loop(run, mlp(layer)).train()["steps"]}
 
 
-@situation(kind="forward", never_warns="diverged|differ", step=6, extended=True)
+@situation(kind="forward", never_warns="diverged|differ", step=6, steps_before_refusal=2, extended=True)
 def weights_that_one_late_forward_pass_resets_train_to_the_end(run):
     def revive(m, x):
         if loop.number in (2, 3):
