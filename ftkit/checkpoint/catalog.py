@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -123,12 +124,16 @@ class Catalog:
     is needed.
     """
 
-    def __init__(self, storage: Storage, only: str | None = None, *, brief: bool = False) -> None:
+    def __init__(
+        self, storage: Storage, only: str | None = None, *, known: Mapping[str, Checkpoint] | None = None
+    ) -> None:
         """List the directory of `storage`. With `only`, ignore all checkpoints but the one of that name.
 
-        With `brief`, a manifest may be only a `ManifestSummary`.
+        `known` holds what an earlier catalog has found, which `checkpoints` then does not read again. With
+        `known`, a manifest may be only a `ManifestSummary`.
         """
-        self._kind = ManifestSummary if brief else CheckpointManifest
+        self._kind = CheckpointManifest if known is None else ManifestSummary
+        self._known = known or {}
         self._storage = storage
         self._only = only
         self._files: dict[str, dict[str, int]] = {}
@@ -177,9 +182,21 @@ class Catalog:
 
     @cached_property
     def checkpoints(self) -> list[Checkpoint]:
-        """Return all checkpoints, newest first."""
-        found = in_parallel(self.find, self.folders, self._storage.threads)
+        """Return all checkpoints, newest first. Call `refresh` before you rely on a known one's health."""
+        self._read(name for name in self.folders if name not in self._known)
+        found = (self._found.get(name, self._known.get(name)) for name in self.folders)
         return _newest_first([one for one in found if one is not None])
+
+    def refresh(self, names: Iterable[str]) -> bool:
+        """Read these checkpoints if they are only known from earlier, and return whether any was."""
+        if has_read := self._read(names):
+            vars(self).pop("checkpoints", None)
+        return has_read
+
+    def _read(self, names: Iterable[str]) -> bool:
+        unread = [name for name in names if name not in self._found]
+        in_parallel(self.find, unread, self._storage.threads)
+        return bool(unread)
 
     def lost(self) -> list[Checkpoint]:
         """Return the checkpoints that were once complete but have lost their manifest file.
@@ -214,11 +231,6 @@ class Catalog:
         for one in self.checkpoints:
             if isinstance(one.error, CheckpointTooNew):
                 raise one.error
-
-    def is_tidy(self) -> bool:
-        """Return whether every folder holds a finished checkpoint, without reading any manifest."""
-        listings = in_parallel(self.files, self.folders, self._storage.threads)
-        return all(MANIFEST in files and COMMITTING not in files for files in listings)
 
     def unneeded(self, folders: list[str], kept: list[Checkpoint]) -> dict[str, list[str]]:
         """Return the files in `folders` that no checkpoint in `kept` needs, keyed by folder."""

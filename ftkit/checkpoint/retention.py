@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Final
 
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
@@ -25,24 +26,33 @@ def expendable(
     Nothing is deleted before an intact checkpoint has reached its step. A folder without a manifest may
     belong to a checkpoint that is still being written, so it needs one of a later step.
     """
-    if not keep and catalog.is_tidy():
-        return {}
     catalog.refuse_newer_format()  # Its manifest may refer to any shard.
     owned = [one for one in catalog.checkpoints if lineage is None or lineage.owns(one)]
-    newest = next((one.step for one in owned if not one.problem), None)
+    newest = next((one for one in owned if not one.problem), None)
     if newest is None:
         return {}
     surplus = _surplus(owned, keep) if keep else []
-    milestones = _milestones(owned, keep_every)
-    milestones |= _way_back(owned) if keeps_older else set()
-    old = [one.name for one in reversed(surplus) if one.step <= newest and one.name not in milestones]
+    way_back = _way_back(owned) if keeps_older else set()
+    spared = way_back | _milestones(owned, keep_every)
+    old = [one.name for one in reversed(surplus) if one.step <= newest.step and one.name not in spared]
+    complete = {one.name for one in catalog.checkpoints}
     abandoned = [
         name
         for name in catalog.folders
-        if catalog.find(name) is None
-        and step_of(name) < newest
+        if name not in complete
+        and step_of(name) < newest.step
         and (lineage is None or lineage.owns_folder(name))
     ]
+    if not (old or abandoned):
+        return {}
+    # A checkpoint may have been damaged since it was last read. Those that make another one expendable are
+    # therefore read again: the newest ones, and the one before it, whose place as a milestone it would take.
+    evidence = {newest.name, *old, *way_back}
+    evidence |= {one.name for one in owned if keep} - {one.name for one in surplus}
+    good = sorted((one.name for one in owned if one.is_good), key=step_of)
+    evidence.update(before for before, name in pairwise(good) if name in old)
+    if catalog.refresh(evidence):
+        return expendable(catalog, keep, keep_every, lineage, keeps_older=keeps_older)
     return catalog.unneeded([*old, *abandoned], [one for one in catalog.checkpoints if one.name not in old])
 
 

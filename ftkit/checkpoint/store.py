@@ -42,7 +42,7 @@ from ftkit.checkpoint.manifest import (
 from ftkit.checkpoint.owner import read_owner, write_owner
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.reader import Reader
-from ftkit.checkpoint.retention import expendable
+from ftkit.checkpoint.retention import KEEP_EVERY, expendable
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.writer import write_share
@@ -118,8 +118,8 @@ class CheckpointStore:
 
         Callers poll that method, and the cache avoids reading the same files again.
         """
-        self._owned: tuple[Lineage | None, set[str]] = None, set()
-        """The last lineage that was passed to `commit`, and the checkpoints that it is known to own."""
+        self._known: dict[str, Checkpoint] = {}
+        """The outlines of the intact checkpoints that `_overview` has last found."""
         self._verified: set[str] = set()
         """The reused shards that `write` has read back in its current pass over all of them."""
 
@@ -151,9 +151,22 @@ class CheckpointStore:
         store._is_read_only = True
         return store
 
-    def checkpoints(self, *, brief: bool = False) -> list[Checkpoint]:
-        """Return all checkpoints, newest first, including damaged ones. `brief` ones cannot be loaded."""
-        return Catalog(self._storage, self._only, brief=brief).checkpoints
+    def checkpoints(self) -> list[Checkpoint]:
+        """Return all checkpoints, newest first, including damaged ones."""
+        return Catalog(self._storage, self._only).checkpoints
+
+    def newest(self, accepts: Callable[[Checkpoint], bool]) -> Checkpoint | None:
+        """Return the newest checkpoint that `accepts` allows, in a brief form that cannot be loaded."""
+        catalog = self._overview()
+        while (found := next(filter(accepts, catalog.checkpoints), None)) and catalog.refresh([found.name]):
+            pass
+        return found
+
+    def _overview(self) -> Catalog:
+        """Return a catalog that reads only new and damaged checkpoints, because a job may keep thousands."""
+        catalog = Catalog(self._storage, self._only, known=self._known)
+        self._known = {one.name: _outline(one) for one in catalog.checkpoints if not one.problem}
+        return catalog
 
     def latest_intact(self) -> CheckpointManifest | None:
         """Return the manifest of the newest undamaged checkpoint, without reading the older ones."""
@@ -300,14 +313,16 @@ class CheckpointStore:
             CheckpointError: a part is missing, or the processes held different tensors.
         """
         receipts = sorted(receipts, key=lambda receipt: (receipt.rank, receipt.writer))
-        catalog = Catalog(self._storage, brief=True)
+        catalog = self._overview()
         if catalog.find(name):
             return Catalog(self._storage).find(name)
         if number is None:
             number = 1 + max((one.number for one in catalog.checkpoints), default=0)
         info = dict(info or {})
         if lineage is not None:
-            self._refuse_foreign(catalog, lineage)
+            catalog.refresh(one.name for one in lineage.foreign(catalog.checkpoints))
+            if foreign := lineage.foreign(catalog.checkpoints):
+                raise refuse_to_save(foreign, self.url)
             info[LINEAGE] = msgspec.to_builtins(lineage)
         try:
             indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
@@ -336,15 +351,6 @@ class CheckpointStore:
             leftovers = [f"{name}/{file}" for file in (COMMITTING, *(one.file for one in receipts))]
             in_parallel(self._storage.delete, leftovers, self._storage.threads)
         return Checkpoint(name, manifest)
-
-    def _refuse_foreign(self, catalog: Catalog, lineage: Lineage) -> None:
-        # The directory may hold thousands of checkpoints, so each good manifest is read only once.
-        owned = self._owned[1].intersection(catalog.folders) if self._owned[0] == lineage else set()
-        unknown = [name for name in catalog.folders if name not in owned]
-        found = [one for one in in_parallel(catalog.find, unknown, self._storage.threads) if one]
-        if foreign := lineage.foreign(found):
-            raise refuse_to_save(foreign, self.url)
-        self._owned = lineage, owned.union(one.name for one in found if not one.problem)
 
     def _index(self, name: str, receipt: Receipt) -> ChunkIndex:
         path = f"{name}/{receipt.file}"
@@ -379,14 +385,15 @@ class CheckpointStore:
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        catalog = Catalog(self._storage, brief=True)
-        self._delete(expendable(catalog, keep, keep_every, lineage, keeps_older=keeps_older), allowed)
+        self._delete(
+            expendable(self._overview(), keep, keep_every, lineage, keeps_older=keeps_older), allowed
+        )
 
     def discard(self, name: str) -> None:
         """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""
         step_of(name)
         with suppress(StorageError):
-            catalog = Catalog(self._storage)
+            catalog = self._overview()
             if catalog.find(name) is None:
                 self._delete(catalog.unneeded([name], catalog.checkpoints), lambda: True)
 
@@ -554,6 +561,13 @@ def mismatch(checkpoint: Checkpoint, url: str, difference: object) -> Checkpoint
         f"the checkpoint {checkpoint.name} in {url} belongs to another model or script: {difference}. Use "
         "another checkpoint_dir for a new training"
     )
+
+
+def _outline(checkpoint: Checkpoint) -> Checkpoint:
+    """Return an intact checkpoint with only what retention and lineages need, which saves memory."""
+    assert checkpoint.manifest is not None, "a checkpoint without a manifest has an error"
+    info = {key: value for key, value in checkpoint.info.items() if key in (LINEAGE, KEEP_EVERY)}
+    return Checkpoint(checkpoint.name, msgspec.structs.replace(checkpoint.manifest, info=info, ranks=[]))
 
 
 def _merge(

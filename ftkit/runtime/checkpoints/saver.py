@@ -384,10 +384,13 @@ class Saver:
         """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
         version = self._quorums.rank.version
         lineage = self._directory.lineage()
-        stored = self._directory.store.checkpoints(brief=True)
-        # The resume has skipped an earlier run's non-finite checkpoint, whose version may still be higher.
-        stored = [one for one in stored if not one.non_finite or Lineage.of(one).run == lineage.run]
-        found = next((one for one in stored if not one.problem and lineage.owns(one)), None)
+
+        def is_usable(one: Checkpoint) -> bool:
+            # The resume has skipped an earlier run's non-finite checkpoint, whose version may be higher.
+            is_skipped = one.non_finite and Lineage.of(one).run != lineage.run
+            return not (is_skipped or one.problem) and lineage.owns(one)
+
+        found = self._directory.store.newest(is_usable)
         if found is None or not self._contents.covers(found, version, reason):
             return False
         self.report(found)
