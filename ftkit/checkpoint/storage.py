@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 import fsspec
 import psutil
 import tenacity
+from fsspec.asyn import sync
 from fsspec.implementations.local import LocalFileSystem
 
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
@@ -196,14 +197,21 @@ class Storage:
 
         def attempt() -> dict[str, int | None]:
             full = self._full(folder)
-            try:
-                found = self._fs.ls(full, detail=True)
-            except FileNotFoundError:
-                if self._protocol in _EXTRAS and not folder:
-                    self._check_bucket()
-                elif self.is_local and not folder and os.path.lexists(full):
-                    raise OSError("it is a broken link, or a file disappeared during the listing") from None
-                return {}
+            if _EXTRAS.get(self._protocol) == "s3":
+                # If s3fs's `ls` finds nothing, it lists the whole parent, which may hold a dataset.
+                found = sync(self._fs.loop, self._fs._lsdir, full)
+                if not (found or folder) and self._fs.isfile(full):
+                    found = [{"name": full, "type": "file"}]
+            else:
+                try:
+                    found = self._fs.ls(full, detail=True)
+                except FileNotFoundError:
+                    if self._protocol in _EXTRAS and not folder:  # This raises if the bucket is missing.
+                        bucket, _, prefix = full.partition("/")
+                        self._fs.ls(bucket, prefix=f"{prefix}/")
+                    elif self.is_local and not folder and os.path.lexists(full):
+                        raise OSError("it is a broken link, or a file disappeared meanwhile") from None
+                    return {}
             if not folder and [item["type"] for item in found if item["name"] == full] == ["file"]:
                 raise NotADirectoryError(errno.ENOTDIR, "it is a file and not a directory")
             return {
@@ -214,14 +222,6 @@ class Storage:
 
         return self._retry("list", folder, attempt, may_be_absent=False)
 
-    def _check_bucket(self) -> None:
-        try:
-            self._fs.ls(self._full("").partition("/")[0])
-        except FileNotFoundError:
-            raise
-        except OSError:
-            pass  # A policy may allow only the listing of our prefix. A missing bucket has no policy.
-
     def soft_delete_s(self) -> int | None:
         """Return for how many seconds a bucket of GCS keeps deleted files, or None if it does not say.
 
@@ -229,9 +229,10 @@ class Storage:
         """
         if _EXTRAS.get(self._protocol) != "gcs":
             return 0
-        bucket = self._retry("inspect", "", lambda: self._fs.info(self._full("").partition("/")[0]))
-        # gcsfs makes an entry up if the credentials may not read the bucket's settings.
-        if "kind" not in bucket:
+        name = self._full("").partition("/")[0]
+        try:  # gcsfs's `info` would list the bucket if the credentials may not read its settings.
+            bucket = self._retry("inspect", "", lambda: self._fs.call("GET", "b/{}", name, json_out=True))
+        except StorageError:
             return None
         return int(bucket.get("softDeletePolicy", {}).get("retentionDurationSeconds", 0))
 

@@ -87,8 +87,9 @@ def test_a_directory_that_is_unknown_or_unusable_is_not_ok(doctor, tmp_path):
     ],
 )
 def test_a_bucket_that_may_bill_deleted_checkpoints_is_not_ok(monkeypatch, bucket, status, text):
-    """The last answer is that of gcsfs for credentials that may use only the bucket's objects."""
-    client = SimpleNamespace(info={"bucket": {"name": "bucket", "type": "directory", **bucket}}.get)
+    """The last answer is for credentials that may use only the bucket's objects."""
+    client = SimpleNamespace(call=(lambda *_, **__: bucket) if bucket else raising(OSError("Forbidden")))
+    monkeypatch.setattr(storage, "FIRST_WAIT_S", 0.0)
     monkeypatch.setattr("fsspec.get_filesystem_class", lambda protocol: SimpleNamespace)
     monkeypatch.setattr("fsspec.core.url_to_fs", lambda url, **options: (client, "bucket/run"))
     monkeypatch.setattr("ftkit.cli.storage_checks._try", lambda storage: None)
