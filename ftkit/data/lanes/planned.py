@@ -26,7 +26,7 @@ class PlannedLanes(LanedSource):
 
     def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> LaneDraw:
         """Make a draw in which `takers` stand in for the planned ranks."""
-        table, skips = self._begin_draw(start, len(takers))
+        table, skips = self._begin_draw(start, len(owners))
         slots = [slot for slot, taker in enumerate(takers) if taker == me]
         offers, batches = self._agree_for(table, slots, len(takers), skips)
         if offers is None:  # The step is lost, and the script needs some batch to get to its vote.

@@ -27,13 +27,15 @@ from ftkit.data.torch_inside import outside_of_worker
 from ftkit.errors import DataError, JobMismatch
 
 _OPTIONS = ("pin_memory", "pin_memory_device", "timeout", "multiprocessing_context")
+_MOST_STRIDES = 4
+"""How far a cursor may lag behind a shared reader before it gets one of its own."""
 _CLOSE_S = 1.0
 """How long a worker may take to finish its batch before it is stopped."""
 
 
 @dataclass(eq=False)
 class OpenLane:
-    """The batches of one lane that are loaded and not committed yet."""
+    """The batches of one lane that are loaded and not committed yet. Several cursors may take from them."""
 
     worker: LaneWorker
     start: tuple[int, LaneCursor, int]
@@ -50,6 +52,11 @@ class OpenLane:
     served_at: float = 0.0
     end: Loaded | None = None
     serial: int = field(default_factory=itertools.count().__next__)
+
+    def serves(self, cursor: LaneCursor, size: int) -> bool:
+        """Return whether the cursor's batch of `size` samples is loaded, or is at most one stride away."""
+        is_near = cursor.position in range(self.reached, self.reached + cursor.stride * size, size)
+        return self.start[1].number == cursor.number and (is_near or cursor.position in self.loaded)
 
 
 class _Readers(Dataset[Any]):
@@ -115,7 +122,12 @@ class LaneWorker:
             self._load(lane)
 
     def _hungry(self) -> list[OpenLane]:
-        return [lane for lane in self.lanes if not lane.end and lane.reached <= lane.wanted + self._ahead]
+        return [
+            lane
+            for lane in self.lanes
+            if not lane.end
+            and lane.reached <= lane.wanted + self._ahead + (lane.start[1].stride - 1) * self._size
+        ]
 
     def _load(self, lane: OpenLane) -> None:
         """Load a lane's next batch, or replay one slice."""
@@ -181,6 +193,7 @@ class Pool:
     def __init__(self, loader: Any, lanes: Lanes, on_progress: Callable[[int, int], None]) -> None:
         self._on_progress = on_progress
         self._loader = loader
+        self._size = loader.batch_size or 1
         self._stream = lanes
         self._workers: list[LaneWorker] = []
         self._lanes: dict[int, OpenLane] = {}
@@ -211,14 +224,19 @@ class Pool:
         worker.set_lanes([*worker.lanes, self._lanes[key]])
 
     def _drop(self, key: int) -> None:
-        if lane := self._lanes.pop(key, None):
+        if (lane := self._lanes.pop(key, None)) and lane not in self._lanes.values():
             lane.worker.set_lanes([other for other in lane.worker.lanes if other is not lane])
 
     def _is_open(self, key: int, cursor: LaneCursor) -> bool:
-        lane = self._lanes.get(key)
-        if lane is None or lane.start[1].number != cursor.number:
-            return False
-        return cursor.position in lane.loaded or cursor.position == lane.reached
+        return key in self._lanes and self._lanes[key].serves(cursor, self._size)
+
+    def _share(self, key: int, cursor: LaneCursor) -> bool:
+        """Let a cursor take its batches from a reader of the same lane, and return whether one is near."""
+        self._drop(key)
+        lanes = (lane for worker in self._workers for lane in worker.lanes)
+        if found := next((lane for lane in lanes if lane.serves(cursor, self._size)), None):
+            self._lanes[key] = found
+        return found is not None
 
     def _report_replay(self, lane: OpenLane) -> None:
         if lane.replayed:
@@ -242,8 +260,9 @@ class Pool:
         The steps wait for a short replay of a `moved` lane, so that a job without faults is reproducible.
         """
         self._owned = cursors
-        for key, cursor in cursors.items():
-            if not self._is_open(key, cursor):
+        # The first cursor of a split lane opens the reader for all.
+        for key, cursor in sorted(cursors.items(), key=lambda item: item[1].stride > 1 and item[1].position):
+            if not (self._is_open(key, cursor) or (cursor.stride > 1 and self._share(key, cursor))):
                 is_short = key in moved and cursor.replay <= 2 * POINT_EVERY * self._block
                 self._open(key, cursor, seeks=needs_all or (cursor.position > 0 and not is_short))
         if late := [self._lanes[key] for key in cursors if self._lanes[key].seeks]:
@@ -258,7 +277,8 @@ class Pool:
         lane = self._lanes[key]
         loaded = lane.worker.get(lane, position, self._report_replay)
         if loaded.error:
-            self._drop(key)  # A script that catches the error reads the lane again.
+            for one in [one for one, other in self._lanes.items() if other is lane]:
+                self._drop(one)  # A script that catches the error reads the lane again.
             raise (JobMismatch if loaded.has_changed else DataError)(loaded.error)
         after = lane.worker.get(lane, following, self._report_replay)
         return loaded, not (after.point or after.error)
@@ -286,12 +306,20 @@ class Pool:
 
     def release(self, cursors: Mapping[int, LaneCursor]) -> None:
         """Free the batches before these committed cursors, and close the lanes that have ended or moved."""
-        for key, lane in [*self._lanes.items()]:
-            if key not in cursors or key not in self._owned:
+        for key in [key for key in self._lanes if key not in cursors or key not in self._owned]:
+            self._drop(key)
+        first: dict[OpenLane, int] = {}
+        for key in sorted(self._lanes, key=lambda key: -cursors[key].position):
+            lane, cursor = self._lanes[key], cursors[key]
+            # A cursor with a shorter stride falls behind. The batches in between would fill the memory.
+            lags = lane.wanted - cursor.position > _MOST_STRIDES * cursor.stride * self._size
+            if lags and lane in first and not lane.end:
                 self._drop(key)
-                continue
-            for position in [at for at in [*lane.loaded] if at < cursors[key].position]:
-                del lane.loaded[position]
+            else:
+                first[lane] = cursor.position
+        for lane, position in first.items():
+            for at in [at for at in [*lane.loaded] if at < position]:
+                del lane.loaded[at]
 
     def close(self) -> None:
         """Stop all workers."""
