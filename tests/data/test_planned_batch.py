@@ -79,7 +79,7 @@ def test_a_short_last_draw_is_padded(replicas, data):
 
 
 @pytest.mark.parametrize("present", [1, 2])
-def test_a_planned_rank_that_has_run_out_of_lanes_adds_nothing(replicas, present):
+def test_a_planned_rank_without_a_lane_shares_one_and_adds_nothing_when_all_have_ended(replicas, present):
     lanes, start = [ROWS[:16], ROWS[16:24], ROWS[24:28]], network(nn.BatchNorm1d(4))
 
     def run(manager, _):
@@ -87,7 +87,8 @@ def test_a_planned_rank_that_has_run_out_of_lanes_adds_nothing(replicas, present
         return train(manager, copy.deepcopy(start), loader)
 
     found = replicas(present, run, **among(present))
-    draws = [[lane[at : at + 4] for lane in lanes if at < len(lane)] for at in range(0, 16, 4)]
+    a, b, c = (lane.split(4) for lane in lanes)
+    draws = [[a[0], b[0], c[0]], [a[1], b[1], a[2]], [a[3]]]
     assert_equal(found[0], plain_torch(start, draws))
 
 

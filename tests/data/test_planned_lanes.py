@@ -1,8 +1,13 @@
-"""Under a plan, a process reads a lane once for all the planned ranks that it stands in for."""
+"""Under a plan, a process reads a lane once for all the planned ranks that it stands in for.
+
+The steps also keep the planned number of batches while any lane has data.
+"""
 
 from collections import Counter
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 from ftkit import Lanes
@@ -36,6 +41,15 @@ class Job:
         self.source.settle(Place(index=self.index), {"a"} if commits else ())
         return {slot: draw.batches[slot] for slot in draw.served}
 
+    def epoch(self):
+        steps = []
+        while not self.has_ended:
+            steps.append([*self.step().values()])
+        assert sorted(batch for step in steps for batch in step) == sorted(
+            f"{lane}:{at}" for lane, length in enumerate(self.lengths) for at in range(length)
+        )
+        return [*map(len, steps)]
+
     @property
     def num_held(self):
         return sum(len(lane.loaded) for lane in set(self.source._pool._lanes.values()))
@@ -62,6 +76,20 @@ def test_a_shared_reader_gives_each_slot_its_own_batches_through_failed_steps_an
         expected = {0: f"0:{4 * step}", 1: f"0:{2 * step + 1}", 2: f"0:{4 * step + 2}"}
         assert job.step(commits=False) == job.step() == expected
     job.source.close()
+
+
+@settings(deadline=None, max_examples=25)
+@given(st.integers(1, 7), st.lists(st.integers(0, 25), min_size=1, max_size=9).filter(any), st.booleans())
+def test_only_the_last_step_of_an_epoch_lacks_batches(plan, lengths, interleave):
+    """One long file would otherwise train many steps on a fraction of the planned batch."""
+    assert set(Job(plan, lengths, interleave).epoch()[:-1]) <= {plan}
+
+
+def test_a_long_replay_waits_until_the_small_steps_outweigh_it():
+    """All ranks wait for the replay, so a job would be slow if it made one for each lane that ends."""
+    job = Job(4, [150, 150, 150, 300])
+    assert job.epoch() == [4] * 150 + [1] * 30 + [4] * 30
+    assert job.reads.total() == 750 + 1  # One sample is read for the filler.
 
 
 def test_a_shared_reader_that_has_failed_is_opened_again(monkeypatch):

@@ -37,7 +37,8 @@ class Lanes(IterableDataset[object]):
     `transform` or a shuffle buffer of `datasets`.
 
     A rank that is replaying, or has run out of lanes, runs a copy of another batch, whose gradient does not
-    count. The last steps of an epoch therefore train on fewer samples.
+    count. With a planned batch, a rank without a lane shares another rank's, so that the steps stay full. If
+    that needs a replay of more than 128 batches, the rank first runs such copies for a while.
 
     **When a read fails** with a network error, it is retried for half a minute. It then raises `DataError`,
     and does so again on each replica that takes over the lane.

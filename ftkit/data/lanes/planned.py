@@ -59,7 +59,7 @@ class PlannedLanes(LanedSource):
                 return None, batches
             if any(report.seeks for report in reports):
                 continue
-            if (offers := table.accept(reports)) is not None:
+            if (offers := table.accept(reports)) is not None and not table.fill(offers):
                 self._is_running = True
                 return offers, batches
             moved = table.assign(owners)

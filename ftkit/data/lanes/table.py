@@ -26,6 +26,10 @@ Mix = tuple[tuple[float, ...], ...]
 
 _TRAINED_PER_REPLAYED = 25
 """Without a membership change, lanes move only while this many batches were dealt for each replayed one."""
+SHORT_REPLAY = 128
+"""The steps may always wait for a replay of this many blocks. A lane with a state needs no longer one."""
+_REPLAYED_PER_FILLER = 2
+"""Under a plan, they wait for a longer one once they have run one filler for this many of its batches."""
 _OPENING = 8
 """The assumed cost of opening a lane, in batches."""
 
@@ -131,6 +135,8 @@ class LaneTable(Struct):
     """A hash of the names of the files. Older releases stored none."""
     sizes: tuple[int, ...] = ()
     """The numbers of lanes that the epoch had before files were added."""
+    num_fillers: int = 0
+    """How many fillers the planned ranks have run since the last full draw."""
 
     def copy(self) -> LaneTable:
         """Return a table that a step can change without changing this one."""
@@ -234,9 +240,47 @@ class LaneTable(Struct):
         if keys:
             for owner in idle:
                 key = keys.popleft()
-                second = self.following(self.cursors[key])
-                self.cursors[key] = first = replace(self.cursors[key], stride=2 * self.cursors[key].stride)
-                keys += key, self._add(replace(first, owner=owner, position=second))
+                keys += key, self._halve(key, owner)
+
+    def _halve(self, key: int, owner: Owner) -> int:
+        cursor = self.cursors[key]
+        self.cursors[key] = first = replace(cursor, stride=2 * cursor.stride)
+        return self._add(replace(first, owner=owner, position=self.following(cursor)))
+
+    def fill(self, offers: Sequence[LaneOffer]) -> bool:
+        """Give the owners without an offer a waiting lane, or else a share of an offered one.
+
+        Return whether any has got one, so that the ranks must report again. Only a plan may use this, because
+        the lane may have had another owner in this step.
+        """
+        goes_on = {offer.key: not offer.is_last for offer in offers}
+        busy = {self.cursors[key].owner for key in goes_on}
+        idle = [owner for owner in self.owners if owner not in busy]
+        # Each lane that ends would otherwise stop all ranks for as long as it takes to read a whole file.
+        most = max(SHORT_REPLAY * self.block, _REPLAYED_PER_FILLER * self.num_fillers * self.batch_size)
+        keys = [k for k, one in self.cursors.items() if idle and goes_on.get(k, True) and one.replay <= most]
+        if not keys:
+            self.num_fillers = self.num_fillers + len(idle) if idle else 0
+            return False
+        for owner in idle:
+            if keys:
+                key = min(keys, key=lambda k: (k in goes_on, self.cursors[k].stride, self.cursors[k].replay))
+                if key in goes_on:
+                    keys.append(added := self._widen(key, owner))
+                    goes_on[added] = True
+                else:
+                    keys.remove(key)
+                    self.cursors[key] = replace(self.cursors[key], owner=owner)
+        return True
+
+    def _widen(self, key: int, owner: Owner) -> int:
+        """Add a cursor to a lane. If the others take its batches in turn, all keep one stride and one end."""
+        peers = {k: one for k, one in self.cursors.items() if one.number == self.cursors[key].number}
+        first = min(peers.values(), key=lambda one: one.position)
+        if any(one.stride != len(peers) or one.position >= self.following(first) for one in peers.values()):
+            return self._halve(key, owner)
+        self.cursors |= {k: replace(one, stride=len(peers) + 1) for k, one in peers.items()}
+        return self._add(replace(first, owner=owner, position=self.following(first), stride=len(peers) + 1))
 
     def following(self, cursor: LaneCursor) -> int:
         """Return the position of a cursor after its next batch."""

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from ftkit.algorithms.torch_inside import stop_workers
 from ftkit.data.lanes.dataset import Lanes
-from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, LaneReader, Loaded
-from ftkit.data.lanes.table import LaneCursor, Owner, Point
+from ftkit.data.lanes.reader import SLICE_S, LaneReader, Loaded
+from ftkit.data.lanes.table import SHORT_REPLAY, LaneCursor, Owner, Point
 from ftkit.data.randomness import Randomness, seeded_generator
 from ftkit.data.sources.prefetch import WorkerInit
 from ftkit.data.torch_inside import outside_of_worker
@@ -263,7 +263,7 @@ class Pool:
         # The first cursor of a split lane opens the reader for all.
         for key, cursor in sorted(cursors.items(), key=lambda item: item[1].stride > 1 and item[1].position):
             if not (self._is_open(key, cursor) or (cursor.stride > 1 and self._share(key, cursor))):
-                is_short = key in moved and cursor.replay <= 2 * POINT_EVERY * self._block
+                is_short = key in moved and cursor.replay <= SHORT_REPLAY * self._block
                 self._open(key, cursor, seeks=needs_all or (cursor.position > 0 and not is_short))
         if late := [self._lanes[key] for key in cursors if self._lanes[key].seeks]:
             late[0].worker.seek(late[0], waits=needs_all or len(late) == len(cursors))
