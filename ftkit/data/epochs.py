@@ -481,8 +481,6 @@ class Epochs(Feature):
         if self.lanes:
             self._ledger.on_undo(self.lanes.savepoint())
             self.lanes.settle(place, self._manager.members())
-            if not (self._manager.settings.group_rank or self._runtime.current_step() % 256):
-                self.lanes.name_waiting(self._name, has_ended=False)
         if place != self._accounted:
             if self._accounted == Place():
                 self.policy.announce(is_dealt=self.source.is_shared)
@@ -497,8 +495,8 @@ class Epochs(Feature):
 
     def before_exit(self, *, ended: bool) -> None:
         """Name the lanes that have never had their turn."""
-        if self.lanes and not self._manager.settings.group_rank:
-            self.lanes.name_waiting(self._name, has_ended=ended)
+        if ended and self.lanes and not self._manager.settings.group_rank:
+            self.lanes.name_waiting(self._name)
 
     def _end_iteration(self, is_kept: bool) -> None:
         self._close_finished()

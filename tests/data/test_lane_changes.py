@@ -11,9 +11,8 @@ import webdataset as wds
 from torch.utils.data import DataLoader
 
 from ftkit import Lanes
-from ftkit.data.lanes.reader import warn_once
 from ftkit.data.lanes.table import LaneTable
-from ftkit.errors import JobMismatch
+from ftkit.errors import ConfigError, JobMismatch
 from scripts.lanes import write_files
 from tests.data.jobs import Script
 from tests.support.lanes import Rank
@@ -150,12 +149,20 @@ def test_a_job_checks_the_lanes_of_its_checkpoint(tmp_path):
     assert run(1, revision=1) == [*range(1, 20)]
 
 
-def test_unseeded_augmentation_is_not_taken_for_a_change(caplog):
-    warn_once.cache_clear()
-    lanes = Lanes(lambda *_: (at + random.Random().random() for at in range(40)), 1)
-    found = Rank(lanes, after=Rank(lanes).train(9), resumes=True).train().trained
-    assert [*map(int, found)] == [*range(40)]
-    assert "other samples than it did" in caplog.text
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_unseeded_augmentation_is_not_taken_for_a_change(has_keys):
+    """Without keys, it looks like an unseeded shuffle, so the error asks for seeds or keys."""
+
+    def augmented(*_):
+        for at in range(40):
+            yield {"cls": at + random.Random().random() / 2} | ({"__key__": str(at)} if has_keys else {})
+
+    rank = Rank(Lanes(augmented, 1), after=Rank(Lanes(augmented, 1)).train(9), resumes=True)
+    if has_keys:
+        assert [*map(int, rank.train().trained)] == [*range(40)]
+    else:
+        with pytest.raises(ConfigError, match=r"seed its own generators.*'__key__'"):
+            rank.train()
 
 
 @pytest.mark.slow

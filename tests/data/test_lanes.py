@@ -92,10 +92,38 @@ def test_reshard_makes_a_lane_of_each_row_group(tmp_path):
     assert sorted(Rank(lanes).train().trained) == [*range(150)]
 
 
-def test_a_lane_with_an_unseeded_shuffle_is_reported(caplog):
-    lanes = Lanes(lambda *_: random.Random().sample(range(99), 99), 1)
-    Rank(lanes, after=Rank(lanes).train(20)).train(1)
-    assert "other samples than it did for its previous owner" in caplog.text
+@pytest.mark.parametrize("last", [[], [-1]], ids=["the mark differs", "only the digest differs"])
+def test_a_lane_with_an_unseeded_shuffle_is_refused_before_it_repeats_a_sample(last):
+    lanes = Lanes(lambda *_: [*random.Random().sample(range(999), 39), *last, *range(999, 1020)], 1)
+    rank = Rank(lanes, after=Rank(lanes).train(20 if last else 19))
+    before = len(rank.trained)
+    with pytest.raises(ConfigError, match="lane 0 of 1 yields other samples than it did for its previous"):
+        rank.train(1)
+    assert len(rank.trained) == before
+
+
+def endless(lanes):
+    while True:
+        yield from ({"cls": lane} for lane in lanes)
+
+
+@pytest.mark.parametrize("kind", ["function", "generator", "files"])
+def test_a_lane_that_may_be_endless_lets_the_others_have_their_turn(tmp_path, monkeypatch, kind):
+    """Files end, and to open all of them at once would take a shuffle buffer for each."""
+    monkeypatch.setattr("ftkit.data.lanes.source._LONG", 5)
+    source = {
+        "function": lambda: lambda lane, _: endless([lane]),
+        "generator": lambda: datasets.IterableDataset.from_generator(
+            endless, gen_kwargs={"lanes": [0, 1, 2]}
+        ),
+        "files": lambda: datasets.IterableDataset.from_parquet(write_files(tmp_path, "parquet", [20] * 3)),
+    }[kind]()
+    trained = Rank(Lanes(source, 3, interleave=False), 1).train(14).trained
+    if kind == "files":
+        assert trained == [*range(14)]
+    else:
+        assert sorted(trained[5:]) == sorted([0, 1, 2] * 3)
+        assert len(set(trained[:5])) == 1
 
 
 def shuffled(lane, num_lanes):

@@ -28,7 +28,8 @@ class Lanes(IterableDataset[object]):
     ranks must draw their batches together.
 
     **A lane must yield the same samples whenever it is opened in the same epoch.** ftkit seeds the global
-    generators and WebDataset's shuffles for that, and calls the lane's `set_epoch` if it has one.
+    generators and WebDataset's shuffles for that, and calls the lane's `set_epoch` if it has one. A replay
+    that finds other samples raises `ConfigError`.
 
     **When a rank fails,** another rank takes over its lane, and *replays* it: it reads past the batches that
     were already trained. It begins at the lane's start, or at a recent state if the lane has `state_dict` and
@@ -57,7 +58,8 @@ class Lanes(IterableDataset[object]):
         interleave: whether each rank reads all of its lanes in turn, which endless lanes need. Otherwise each
             worker finishes a lane before it begins another. The default is True only for a function.
             If there are so few lanes that the planned ranks would read all at once, ftkit turns this on by
-            itself when a replica is absent.
+            itself when a replica is absent. It also does so once a lane of a function or of a generator has
+            yielded 10,000 batches while others wait.
         repeat: whether the lanes begin again with new seeds, so that the stream never ends.
         seed: the seed of the lanes' order and of their random numbers.
         revision: a number that you raise to resume a checkpoint after the stream has changed, for example
@@ -87,6 +89,8 @@ class Lanes(IterableDataset[object]):
             raise ConfigError(f"num_lanes of ftkit.Lanes must be a positive integer{limit}; got {number!r}")
         self.num_lanes = number
         self.is_function = division.num_shards is None
+        self.may_be_endless = not any(division.files)
+        """Whether the lanes come from the user's code, and not from files."""
         self.interleave = self.is_function if interleave is None else interleave
         self.repeat = repeat or division.repeats
         self._seed = seed

@@ -31,7 +31,7 @@ from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.libraries import in_order
 from ftkit.data.lanes.table import LaneCursor, Mark, Point
 from ftkit.data.randomness import default_generator
-from ftkit.errors import DataError
+from ftkit.errors import ConfigError, DataError, JobMismatch
 from transport.errors import UnsupportedState
 from transport.state.encoded import decode, encode
 
@@ -50,10 +50,6 @@ _INEXACT = (
     "a lane's load_state_dict does not restore the same samples, so the lane is replayed from its start"
 )
 _UNUSABLE = "a lane's state_dict is not used, so a new owner replays the lane from its start: "
-_UNSEEDED = (
-    "a lane yields other samples than it did for its previous owner. Unless it only augments them at random, "
-    "some samples are now repeated and others lost; seed its generators, and sort its files (docs/data.md)"
-)
 WAY_ON = (
     "If the stream has changed on purpose, give ftkit.Lanes a higher `revision`: the job then keeps its "
     "model and step, and reads the new stream from its start"
@@ -61,6 +57,12 @@ WAY_ON = (
 _CHANGED = (
     "the lanes cannot continue, because the data has changed since the checkpoint: %s now has other samples "
     f"before its position %d. Restore the stream and its files. {WAY_ON}"
+)
+_UNSEEDED = (
+    "%s yields other samples than it did for its previous owner, so some would be repeated and others lost. "
+    "Sort its files, and seed its own generators from the global ones, as in "
+    "`random.Random(random.getrandbits(32))`. If only an augmentation is random, you can instead move that "
+    f"into collate_fn, or give each sample a unique '__key__' (docs/data.md). {WAY_ON}"
 )
 _NETWORK = re.compile(r"(socket|ssl|http\w*|urllib\d?|requests|aiohttp|botocore|grpc)\b")
 """The packages whose errors may pass with time."""
@@ -74,8 +76,8 @@ class Loaded(NamedTuple):
     point: Point | None = None
     error: str = ""
     mark: Mark = (0, 0)
-    has_changed: bool = False
-    """Whether the error says that the lane has other samples than at the checkpoint."""
+    kind: type[Exception] = DataError
+    """The class of the error."""
 
 
 @dataclass(frozen=True)
@@ -135,29 +137,31 @@ class LaneReader:
         mark = (0, 0)
         point = cursor.point
         pause = time.monotonic() + SLICE_S
-        checked: dict[int, Any] = {}  # The cursors of older releases have no mark, but their points a digest.
+        checked: dict[int, Any] = {}
         while reached < cursor.position and (found := next(samples, None)):
             reached = found[0] + 1
             point = found[2]
             if found[0] == cursor.mark[0]:
                 mark = _mark_of(*found[:2])
-            if not cursor.mark[1] and 0 <= found[0] - cursor.point.position < CHECKED * block:
+            # A key identifies an augmented sample too. The cursors of older releases have no mark.
+            has_key = cursor.mark[1] and isinstance(found[1], dict) and "__key__" in found[1]
+            if not has_key and 0 <= found[0] - cursor.point.position < CHECKED * block:
                 checked[found[0]] = found[1]
             if time.monotonic() > pause:
                 yield reached
                 pause = time.monotonic() + SLICE_S
-        is_other = mark != cursor.mark if cursor.mark[1] else _contradicts(cursor.point, checked, block)
+        is_other = (cursor.mark[1] and mark != cursor.mark) or _contradicts(cursor.point, checked, block)
         if is_other and cursor.point.state and point.state:
             warn_once(_INEXACT)
             yield from self._read(place, replace(cursor, point=Point()), block)
         elif is_other and cursor.is_resumed and self._is_repeatable(place, cursor, block):
-            yield Loaded(error=_CHANGED % (self.lanes.name_of(place[0]), cursor.position), has_changed=True)
+            yield Loaded(error=_CHANGED % (self.lanes.name_of(place[0]), cursor.position), kind=JobMismatch)
         elif reached <= cursor.position - cursor.stride * size:
             yield reached
             raise DataError(f"it ends there, but the job has trained on it up to sample {cursor.position}")
+        elif is_other:
+            yield Loaded(error=_UNSEEDED % self.lanes.name_of(place[0]), kind=ConfigError)
         else:
-            if is_other:
-                warn_once(_UNSEEDED)
             while len(rows := [*islice(samples, size)]) >= (size if self.drop_last else 1):
                 mark = _mark_of(*rows[-1][:2])
                 self._seed(*place, reached, "collate")
@@ -222,13 +226,10 @@ class LaneReader:
                 digests.append(_digest(rows))
                 if len(digests) == CHECKED or len(rows) < block:
                     digest = zlib.crc32(ascii(digests).encode())
-                    if pending.digest not in (0, digest):
-                        warn_once(_INEXACT if pending.state else _UNSEEDED)
-                        if pending.state:
-                            yield from self._samples(
-                                place, replace(cursor, point=Point()), block, trusts=False
-                            )
-                            return
+                    if pending.state and pending.digest not in (0, digest):
+                        warn_once(_INEXACT)
+                        yield from self._samples(place, replace(cursor, point=Point()), block, trusts=False)
+                        return
                     if all(digests):
                         point = Point(pending.position, pending.state, digest)
             yield from ((position + at, row, point) for at, row in enumerate(rows))

@@ -30,14 +30,13 @@ from ftkit.errors import ConfigError, JobMismatch
 logger = logging.getLogger(__name__)
 
 _LONG = 10_000
-"""From this many batches on, a lane may be endless."""
+"""From this many batches on, a lane may be endless, so the waiting lanes get their turn."""
 _MOST_LOST_DRAWS = 4096
 """A lost step learns nothing from the other ranks. A loop that never votes must still end."""
 
 _WAITING = (
-    "%d of the %d lanes of the loader %r wait for the end of other lanes, of which one has run for %d "
-    "batches. If the lanes are endless, the waiting ones are never trained; pass interleave=True to "
-    "ftkit.Lanes"
+    "%d of the %d lanes of the loader %r were never trained, because with interleave=False they wait for the "
+    "end of other lanes. If the lanes are endless, remove that argument of ftkit.Lanes"
 )
 _FEW_LANES = (
     "the stream has only %d lane(s), so several ranks read each lane in full. Give it more lanes, "
@@ -126,7 +125,6 @@ class LanedSource:
         self._is_running = False
         self._spots: dict[tuple[int, int], Spot] = {}
         """The batches of all ranks since the last committed draw, by epoch and position in the ledger."""
-        self._has_named_waiting = False
 
     def deal(
         self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()
@@ -178,6 +176,9 @@ class LanedSource:
         before = self._draws.get((start.epoch, start.index - 1))
         table = before.table.copy() if before else self._committed_table(start.epoch)
         self._pool.begin(start.epoch, table.block)
+        if self._lanes.may_be_endless and not start.index % 16:
+            is_long = any(one.position >= _LONG * table.block for one in table.cursors.values())
+            table.interleaves |= is_long and table.num_waiting() > 0
         if table.num_lanes < num_owners and not table.repeats:
             warn_once(_FEW_LANES, table.num_lanes)
         skips = tuple(  # The ledger has skipped these batches of a failed step.
@@ -305,21 +306,12 @@ class LanedSource:
         self._draws = {}
         self._spots = spots | self._spots
 
-    def name_waiting(self, name: str, *, has_ended: bool) -> None:
-        """Warn once about lanes that wait for one that may be endless.
-
-        That is a very long lane, or one of a function if the training `has_ended` before any lane has.
-        """
-        if not self._has_named_waiting:
-            for table in self._committed.values():
-                longest = (
-                    max((cursor.position for cursor in table.cursors.values()), default=0) // table.batch_size
-                )
-                are_all_open = table.num_begun == len({cursor.number for cursor in table.cursors.values()})
-                is_suspect = longest >= _LONG or (has_ended and are_all_open and self._lanes.is_function)
-                if is_suspect and (waiting := table.num_waiting()):
-                    self._has_named_waiting = True
-                    logger.warning(_WAITING, waiting, table.num_lanes, name, longest)
+    def name_waiting(self, name: str) -> None:
+        """After the training, name the waiting lanes of a function if no lane has ended."""
+        for table in self._committed.values():
+            are_all_open = table.num_begun == len({cursor.number for cursor in table.cursors.values()})
+            if are_all_open and self._lanes.is_function and (waiting := table.num_waiting()):
+                logger.warning(_WAITING, waiting, table.num_lanes, name)
 
     def close(self) -> None:
         """Stop the workers."""

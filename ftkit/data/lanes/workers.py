@@ -24,7 +24,7 @@ from ftkit.data.lanes.table import SHORT_REPLAY, LaneCursor, Owner, Point
 from ftkit.data.randomness import Randomness, seeded_generator
 from ftkit.data.sources.prefetch import WorkerInit
 from ftkit.data.torch_inside import outside_of_worker
-from ftkit.errors import DataError, JobMismatch
+from ftkit.errors import DataError
 
 _OPTIONS = ("pin_memory", "pin_memory_device", "timeout", "multiprocessing_context")
 _MOST_STRIDES = 4
@@ -279,7 +279,7 @@ class Pool:
         if loaded.error:
             for one in [one for one, other in self._lanes.items() if other is lane]:
                 self._drop(one)  # A script that catches the error reads the lane again.
-            raise (JobMismatch if loaded.has_changed else DataError)(loaded.error)
+            raise loaded.kind(loaded.error)
         after = lane.worker.get(lane, following, self._report_replay)
         return loaded, not (after.point or after.error)
 
