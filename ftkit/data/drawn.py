@@ -7,13 +7,29 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ftkit.core.draw import Draw
+from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.seeds import Generators
 
 
+@dataclass
+class Room:
+    """The memory in which a rank holds the batches of one draw, so that it does not grow with the plan."""
+
+    num_bytes: int = 4 << 20
+
+    def admits(self, batch: Any) -> bool:
+        """Return whether any room is left, and count the batch against it."""
+        has_room = self.num_bytes > 0
+        size = sum(one.numel() * one.itemsize for one in tensors_within(batch))
+        self.num_bytes -= size or 1 << 20  # The size of other objects is unknown.
+        return has_room
+
+
 class Unloaded(NamedTuple):
-    """Stands for a batch that is loaded whenever it runs, so that memory does not grow with the plan."""
+    """Stands for a batch that is loaded when it is needed, and again each time unless its part `keeps` it."""
 
     load: Callable[[], Any]
+    keeps: Callable[[Any], bool]
 
 
 @dataclass
@@ -40,10 +56,15 @@ class LoadedPart:
 
     def loaded(self) -> Any:
         """Return the batch, after loading it if this part does not hold it."""
-        return self.batch.load() if type(self.batch) is Unloaded else self.batch
+        if type(self.batch) is not Unloaded:
+            return self.batch
+        batch = self.batch.load()
+        if self.batch.keeps(batch):
+            self.batch = batch
+        return batch
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Drawn:
     """One rank's view of a draw."""
 
@@ -52,6 +73,7 @@ class Drawn:
     """This rank's parts, of which its own is the last."""
     steps_left: int | None
     """How many draws follow in this epoch, if that is known."""
+    room: Room = field(default_factory=Room, kw_only=True)
     key: str = ""
     """Names the random numbers of the code around the parts, or is empty if the script keeps its own."""
     generators: Generators = field(default_factory=dict)
@@ -61,3 +83,10 @@ class Drawn:
     def batch(self) -> Any:
         """The batch of this rank's own part."""
         return self.parts[-1].batch
+
+    def load_ahead(self, more_bytes: int = 0) -> None:
+        """Load the batches that fit into the room, after enlarging it by `more_bytes`."""
+        self.room.num_bytes += more_bytes
+        for part in self.parts:
+            if self.room.num_bytes > 0:
+                part.loaded()

@@ -12,13 +12,14 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from weakref import ref
 
 from ftkit.core.draw import BatchRule, Draw, Part, Taker
 from ftkit.core.place import Place
 from ftkit.data.copying import deep_copy_of
 from ftkit.data.dealer import Dealer
 from ftkit.data.discovery.stream_check import hash_of
-from ftkit.data.drawn import Drawn, LoadedPart, Unloaded
+from ftkit.data.drawn import Drawn, LoadedPart, Room, Unloaded
 from ftkit.data.lanes.planned import PlannedLanes
 from ftkit.data.lanes.source import LanedSource
 from ftkit.data.sources.indexed import IndexedEpoch, IndexedSource
@@ -26,13 +27,10 @@ from ftkit.data.sources.streamed import StreamedSource
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface, passes_of, state_of
 from ftkit.runtime.activity.timer import Use
-from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.seeds import Generators, global_generators, restored, seed, seeded
 
 logger = logging.getLogger(__name__)
 
-_AHEAD_BYTES = 4 << 20
-"""A draw loads its extra batches until they fill this much memory. The others are loaded when they run."""
 _SMALL_PRICE = 0.1
 """The job does not warn if at most this fraction of the present ranks' passes is idle."""
 _PRICE = (
@@ -121,6 +119,8 @@ class Planner(Unplanned):
         self._generators: Generators = {}
         self._globals: Generators = {}
         self._is_own = False
+        self._room = Room()
+        self._latest: ref[Drawn] | None = None
         self._passes.note_fixed_batch()
         manager.on_commit(self._note_commit)
 
@@ -195,6 +195,9 @@ class Planner(Unplanned):
         if not isinstance(epoch, IndexedEpoch):  # A stream cannot return to a batch.
             return [epoch.get(part.first, 1) for part in own]
         start = draw.start
+        before = self._latest and self._latest()
+        if before and before.draw.after == start.within and before.draw.start.epoch == start.epoch:
+            before.load_ahead()  # The script draws ahead, and the workers cannot go back.
         drawn = {part.first: epoch.order.indices(part.first) for part in own}
 
         def is_next(position: int) -> bool:
@@ -217,15 +220,17 @@ class Planner(Unplanned):
         is_checked = is_checked and self._dealer.is_new("twice", Place())
         if is_checked and hash_of(get(own[0].first)) != hash_of(get(own[0].first)):
             raise ConfigError(_UNREPEATABLE % self._dealer.name)
+        self._room = room = Room()
+        # Workers load only a few batches ahead, so they would idle during the parts if the draw took all. The
+        # last draw does take them, because the script may begin the next epoch before it runs the parts.
+        is_lazy = epoch.has_workers and not draw.after.ended(epoch.order.total)
         batches: list[Any] = []
-        room = _AHEAD_BYTES
         for part in own:
-            if room <= 0:
-                batches.append(Unloaded(partial(get_later, part.first)))
+            if batches and (is_lazy or room.num_bytes <= 0):
+                batches.append(Unloaded(partial(get_later, part.first), room.admits))
             else:
                 batches.append(get(part.first))
-                size = sum(one.numel() * one.itemsize for one in tensors_within(batches[-1]))
-                room -= size or _AHEAD_BYTES // 4  # The size of other objects is unknown.
+                room.admits(batches[-1])
         return batches
 
     def hand_out(self, draw: Draw, own: Sequence[Part], batches: Sequence[Any], left: int | None) -> Drawn:
@@ -252,7 +257,9 @@ class Planner(Unplanned):
             key, self._globals, is_common=planned.may_lack or (planned.is_default and self._is_new)
         )
         self._passes.note_parts(draw, len(own))
-        return Drawn(draw, [*extra, first], left, key, self._generators)
+        drawn = Drawn(draw, [*extra, first], left, key, self._generators, room=self._room)
+        self._latest = ref(drawn)
+        return drawn
 
     def state_dict(self) -> dict[str, Any]:
         """Return whether the job has named its price."""

@@ -91,9 +91,11 @@ class PartRunner:
                 "with planned_batch and several training loaders, a planned rank has run out of lanes. "
                 "Let the lanes repeat, and limit the number of steps"
             )
-        batch = Unloaded(lambda: inside.combine(self._trainer, [part.loaded() for part in parts]))
-        is_held = not any(type(part.batch) is Unloaded for part in parts)
-        return replace(parts[-1], batch=batch.load() if is_held else batch)
+        batch = Unloaded(
+            lambda: inside.combine(self._trainer, [part.loaded() for part in parts]),
+            lambda _: not any(type(part.batch) is Unloaded for part in parts),
+        )
+        return replace(parts[-1], batch=batch.load() if batch.keeps(None) else batch)
 
     def end_transfer(self, batch: Any) -> None:
         """Record a batch that Lightning has moved to the device, if it is that own batch."""

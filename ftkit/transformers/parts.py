@@ -22,6 +22,8 @@ from ftkit.transformers import trainer_inside as inside
 _IGNORED = -100
 """The label that the Trainer does not count."""
 _LABELS = ("labels", "shift_labels")
+_HELD_BYTES = 1 << 30
+"""How much of a draw a rank holds from counting its labels to training. The rest is loaded twice."""
 
 
 class _Counted(Sequence[Any]):
@@ -72,6 +74,7 @@ class DrawnParts:
     def add(self, drawn: Drawn) -> None:
         """Keep a draw until `training_step` runs for it, unless its one part needs no seed."""
         if drawn.key:
+            drawn.load_ahead(_HELD_BYTES)
             self._traces.note_draw()
             self._drawn.append(drawn)
 

@@ -43,6 +43,7 @@ class IndexedEpoch:
 
     def __init__(self, source: IndexedSource, order: BatchOrder, declared: int | None) -> None:
         self._source = source
+        self.has_workers = source.has_workers
         self.order = order
         self.total = order.total
         self.declared = declared
@@ -87,7 +88,7 @@ class IndexedEpoch:
 
         def plan() -> Plan:
             for at, indices in batches():
-                yield at, SeedingIndices(key_of(at), indices) if self._source.has_workers else indices
+                yield at, SeedingIndices(key_of(at), indices) if self.has_workers else indices
 
         return self._source.load(self, position, plan)
 
