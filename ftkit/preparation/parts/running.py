@@ -193,7 +193,7 @@ class Parts:
             self._traces.thoroughness.note_weights(watch.weights)
         num_backwards = []
         self._origins.begin_loop()
-        for part in drawn.parts:
+        for part in self._parts_to_run():
             before = self._passes.num_begun
             is_first = part is drawn.parts[0]
             is_own = part is drawn.parts[-1]
@@ -217,6 +217,22 @@ class Parts:
             if is_first and not is_own:
                 watch = begin_watch()
         self._end_with_average(has_skipped=num_backwards[-1] < max(num_backwards))
+
+    def _parts_to_run(self) -> Iterator[LoadedPart]:
+        """Yield the parts, but go on to the own one once the step is lost and will be repeated."""
+        *extra, own = self._drawn.parts
+        may_skip = self._passes.planned.note_loop(is_again=bool(own.reached))
+        runtime = loader_interface(self._manager)
+        for part in extra:
+            if part is not extra[0]:
+                skips = may_skip and self._manager.errored() is not None
+                # The ranks of a sharded model hear of a failure at different times, and need equal passes.
+                if self._manager.settings.group_world_size > runtime.copies:
+                    skips = b"1" in runtime.gather_in_group(b"%d" % skips)
+                if skips:
+                    break
+            yield part
+        yield own
 
     def _end_with_average(self, *, has_skipped: bool) -> None:
         """Average the gradients unless the own part has. `has_skipped` means that it lacks a backward pass.

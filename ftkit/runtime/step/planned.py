@@ -77,6 +77,8 @@ class PlannedBatch(Feature):
         """How the ranks share the parts of the running step."""
         self.has_stray_pass = False
         """Whether a backward pass of the running step has reached a wrapped model outside of a part."""
+        self._num_loops = 0
+        self._loops_again = False
         self._has_seen_skip = False
         self.averages_late = False
         """Whether the members have agreed to average after a loop over the parts, and not in the own part.
@@ -118,6 +120,15 @@ class PlannedBatch(Feature):
 
     def note_parts(self) -> None:
         """Record that the script has opened a batch with `ftkit.parts`."""
+
+    def note_loop(self, *, is_again: bool) -> bool:
+        """Record a loop over a draw's parts, and return whether it may leave out parts of a lost step.
+
+        A script that loops over a draw again may keep a value for each part, and would then mismatch them.
+        """
+        self._num_loops += 1
+        self._loops_again |= is_again
+        return self._num_loops > 1 and not self._loops_again
 
     def before_draw(self) -> None:
         """Bring `may_lack` up to date."""
