@@ -10,7 +10,7 @@ one, it has one slot for each present rank, so the batch shrinks when a replica 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -65,11 +65,28 @@ class Draw:
 
     def of(self, taker: Taker) -> list[Part]:
         """Return the parts that one rank runs, by their slots."""
-        return [part for part in self.parts if part.taker == taker]
+        return self._of([taker])
 
     def held_by(self, replicas: Collection[str]) -> list[Part]:
         """Return the parts through which these replicas have taken positions."""
-        return [part for part in self.parts if part.taker[0] in replicas and not part.is_copy]
+        takers = {taker for taker in self.ranks if taker[0] in replicas}
+        return [part for part in self._of(takers) if not part.is_copy]
+
+    def _of(self, takers: Collection[Taker]) -> list[Part]:
+        if not isinstance(parts := self.parts, _BatchParts):
+            return [part for part in parts if part.taker in takers]
+        present = len(self.ranks)
+        numbers = (number for number, taker in enumerate(self.ranks) if taker in takers)
+        slots = (slot for one in numbers for slot in parts.rule.slots_of(self.start.index, one, present))
+        return [parts[slot] for slot in sorted(slots)]
+
+    def loads(self) -> dict[Taker, int]:
+        """Return how many whole batches each rank runs."""
+        assert isinstance(self.parts, _BatchParts), "only whole batches have a plan"
+        each, rest = divmod(len(self.parts), len(self.ranks))
+        last = range(len(self.parts) - rest, len(self.parts))
+        busy = (self.ranks[self.parts.rule.taker_of(self.start.index, at, len(self.ranks))] for at in last)
+        return dict.fromkeys(self.ranks, each) | dict.fromkeys(busy, each + 1)
 
 
 class BatchRule(NamedTuple):
@@ -92,6 +109,11 @@ class BatchRule(NamedTuple):
         """
         turn = index * self.rotates * (self.plan - present)
         return slot if slot < present else (turn + slot - present) % present
+
+    def slots_of(self, index: int, taker: int, present: int) -> list[int]:
+        """Return the slots for which `taker_of` names this one of the present ranks."""
+        first = present + (taker - self.taker_of(index, present, present)) % present
+        return [taker, *range(first, self.plan, present)]
 
     def takers(self, ranks: Sequence[Taker], index: int) -> list[Taker]:
         """Return the rank that takes each slot."""
@@ -132,25 +154,45 @@ def make_draw(start: Place, ranks: Sequence[Taker], total: int | None, rule: Bat
             num_positions(spans) < rule.size,
         )
     spans, after = start.within.take(rule.count(ranks), total)
-    parts = tuple(_parts_of_batches(start, [at for span in spans for at in range(*span)], ranks, rule))
-    counted = sum(part.weight for part in parts)
+    positions = range(*spans[0]) if len(spans) == 1 else [at for span in spans for at in range(*span)]
+    served = None if rule.served is None else dict(zip(rule.served, positions, strict=True))
+    # `DistributedSampler` pads a short draw with copies that count, and a plan must train the same model.
+    pads = rule.plan > 0 and served is None
+    parts = _BatchParts(start, positions, ranks, rule, served, pads)
+    counted = len(parts) if pads or not rule.is_shared else len(positions)
     if rule.plan:
         return Draw(start, after, parts, ranks, counted, is_weighted=False)
     return Draw(start, after, parts, ranks, len(ranks), is_weighted=counted < len(ranks))
 
 
-def _parts_of_batches(
-    start: Place, positions: list[int], ranks: Sequence[Taker], rule: BatchRule
-) -> Iterator[Part]:
-    slots = range(len(positions)) if rule.served is None else rule.served
-    taken = dict(zip(slots, positions, strict=True))
-    # `DistributedSampler` pads a short draw with copies that count, and a plan must train the same model.
-    pads = rule.plan > 0 and rule.served is None
-    for slot, taker in enumerate(rule.takers(ranks, start.index)):
-        is_copy = rule.is_shared and slot not in taken
-        at = taken.get(slot, positions[slot % len(positions)])
-        seed = start.epoch, start.within.position, slot
-        yield Part(slot, taker, ((at, at + 1),), seed, int(pads or not is_copy), is_copy)
+@dataclass(frozen=True, slots=True)
+class _BatchParts(Sequence[Part]):
+    """The parts of a draw of whole batches, by their slots. A rank needs few, so they are made lazily."""
+
+    start: Place
+    positions: Sequence[int]
+    ranks: Sequence[Taker]
+    rule: BatchRule
+    served: Mapping[int, int] | None
+    """The position of each slot in `rule.served`."""
+    pads: bool
+
+    def __len__(self) -> int:
+        return self.rule.plan or len(self.ranks)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[at] for at in range(len(self))[index]]
+        slot = range(len(self))[index]
+        at = self.positions[slot % len(self.positions)]
+        if self.served is None:
+            is_copy = self.rule.is_shared and slot >= len(self.positions)
+        else:
+            is_copy = slot not in self.served
+            at = self.served.get(slot, at)
+        taker = self.ranks[self.rule.taker_of(self.start.index, slot, len(self.ranks))]
+        seed = self.start.epoch, self.start.within.position, slot
+        return Part(slot, taker, ((at, at + 1),), seed, int(self.pads or not is_copy), is_copy)
 
 
 @dataclass(frozen=True, slots=True)

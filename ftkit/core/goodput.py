@@ -10,7 +10,7 @@ The module has no clock, I/O or threads.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from statistics import median_low
 from typing import Literal, NamedTuple
 
@@ -157,8 +157,8 @@ class Loads:
         self._unaveraged: Counter[Hashable] = Counter()
         self._own = self._busiest = self._run = self._possible = 0
 
-    def add(self, takers: Sequence[Hashable], own: int) -> None:
-        """Count a draw. `takers` names the rank of each batch, and this rank has `own` of them."""
+    def add(self, takers: Iterable[Hashable], own: int) -> None:
+        """Count a draw. `takers` maps each rank to its number of batches, and this rank has `own`."""
         self._unaveraged.update(takers)
         self._own += own
 

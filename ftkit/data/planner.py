@@ -7,10 +7,11 @@ batch's place. Without one, ftkit leaves the script's random numbers alone.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from typing import Any
 from weakref import ref
 
@@ -200,16 +201,18 @@ class Planner(Unplanned):
             before.load_ahead()  # The script draws ahead, and the workers cannot go back.
         drawn = {part.first: epoch.order.indices(part.first) for part in own}
 
-        def is_next(position: int) -> bool:
-            draws, slot = divmod(position - draw.parts[0].first, len(draw.parts))
-            return rule.taker_of(start.index + draws, slot, len(draw.ranks)) == own[0].slot
+        def following() -> Iterator[int]:
+            first = draw.parts[0].first
+            for draws in count(1):
+                slots = rule.slots_of(start.index + draws, own[0].slot, len(draw.ranks))
+                yield from (first + draws * len(draw.parts) + slot for slot in slots)
 
         def key_of(position: int) -> str:
             return self._batch_key(start.epoch, position, "load")
 
         def get(position: int) -> Any:
             seed(key_of(position), self._globals)  # `hand_out` or a part seeds them again.
-            return epoch.get_seeded(position, drawn, is_next, key_of)
+            return epoch.get_seeded(position, drawn, following, key_of)
 
         def get_later(position: int) -> Any:
             with self._runtime.spend(Use.DATA), restored(self._globals):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.core.draw import BatchRule, SampleRule, make_draw
+from ftkit.core.draw import BatchRule, Part, SampleRule, make_draw
 from ftkit.core.place import Place, StreamPosition
 from ftkit.data.samples.taken import Taken, least_of, spans_of
 
@@ -56,6 +56,15 @@ def test_a_planned_rank_without_a_lane_is_not_in_the_divisor():
     assert draw.scale == 2 / 3
 
 
+def test_a_rank_makes_only_the_parts_that_it_asks_for(monkeypatch):
+    """Every rank computes each draw, so its cost must not grow with the plan."""
+    made = []
+    monkeypatch.setattr("ftkit.core.draw.Part", lambda *fields: made.append(1) or Part(*fields))
+    draw = make_draw(Place(index=3), ranks_of(map(str, range(500)), 2), None, BatchRule(8000))
+    assert (len(draw.of(("7", 1))), len(draw.held_by(["7"])), draw.loads()["7", 1]) == (8, 16, 8)
+    assert len(made) == 8 + 16
+
+
 def test_replicas_with_their_own_loaders_read_the_same_position():
     draw = make_draw(Place(0, StreamPosition(3)), ranks_of("ab"), 9, BatchRule(is_shared=False))
     assert listed(draw) == [("a", 3, 1), ("b", 3, 1)]
@@ -76,6 +85,8 @@ def test_a_plan_changes_only_the_takers_in_an_absence(replicas, size, index, tot
     assert (lacking.after, lacking.divisor) == (whole.after, replicas * size)
     loads = Counter(part.taker for part in lacking.parts)
     assert set(loads) == set(ranks_of(present, size))
+    assert lacking.loads() == loads
+    assert all(lacking.of(one) == [part for part in lacking.parts if part.taker == one] for one in loads)
     assert max(loads.values()) - min(loads.values()) <= 1
     assert all(loads[replica, rank] == loads[replica, 0] for replica, rank in loads)
 

@@ -71,17 +71,17 @@ class IndexedEpoch:
         self,
         position: int,
         drawn: Mapping[int, Any],
-        is_next: Callable[[int], bool],
+        following: Callable[[], Iterator[int]],
         key_of: Callable[[int], str],
     ) -> Any:
-        """Load a batch. Workers use the random numbers of its key, and prefetch where `is_next` holds.
+        """Load a batch. Workers use the random numbers of its key, and prefetch the `following` positions.
 
         `drawn` has the indices of this rank's batches of the draw, which the order may have freed since.
         """
 
         def batches() -> Iterator[tuple[Any, Any]]:
             yield from ((at, drawn[at]) for at in sorted(drawn) if at >= position)
-            for at in filter(is_next, count(max(drawn) + 1)):
+            for at in filter(max(drawn).__lt__, following()):
                 if (found := next(self.plan(at, 1), None)) is None:
                     return
                 yield found

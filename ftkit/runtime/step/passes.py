@@ -333,9 +333,8 @@ class Passes:
 
     def note_parts(self, draw: Draw, own: int) -> None:
         """Record a draw, and how many of its parts this rank runs."""
-        takers = [part.taker for part in draw.parts]
-        self.planned.fraction = own / len(takers)
-        self.planned.loads.add(takers, own)
+        self.planned.fraction = own / len(draw.parts)
+        self.planned.loads.add(draw.loads(), own)
 
     def turn_to_next_batch(self) -> None:
         """Record that a loop which has drawn the step's batches ahead now trains on the next of them."""
