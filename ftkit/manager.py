@@ -210,13 +210,14 @@ class Manager:
         return self._loops.epochs(number)
 
     def steps(
-        self, number: int, *, start: int = 0, count: Literal["updates", "iterations"] = "updates"
+        self, number: int, *, start: int = 0, count: Literal["updates", "iterations"] | None = None
     ) -> Iterator[int]:
         """Join the job, and yield the number of each step until `number` steps are committed.
 
         Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the same number is
         yielded again; docs/loops.md has a table of what is undone. `start` is the first step of a new job,
-        for a script that has loaded a checkpoint of its own.
+        for a script that has loaded a checkpoint of its own. A body that makes several steps is refused,
+        unless `count="updates"` says that `number` counts them all.
 
         With `count="iterations"`, the loop counts as `range` does. Its body may then make several updates,
         as in a GAN or in PPO, or none, if all replicas skip a batch. A replica can join only between two
@@ -228,11 +229,13 @@ class Manager:
         Raises:
             FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.
         """
-        if count not in ("updates", "iterations"):
+        if count not in (None, "updates", "iterations"):
             raise ConfigError(f'count must be "updates" or "iterations", not {count!r}')
         if start > self._driver.current_step():
             self.load_state_dict({"step": start})
-        return self._loops.steps(number) if count == "updates" else self._loops.count_iterations(number)
+        if count == "iterations":
+            return self._loops.count_iterations(number)
+        return self._loops.steps(number, allows_several=count is not None)
 
     # -- the step ----------------------------------------------------------------------------------
 

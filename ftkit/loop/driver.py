@@ -44,8 +44,8 @@ _NO_UPDATE = (
     'that depends on the step number, use manager.steps(n, count="iterations")'
 )
 _SEVERAL_UPDATES = (
-    "the body of manager.steps(n) makes several steps, so it would run fewer than n times. It "
-    'must step the optimizer once, or the loop must be manager.steps(n, count="iterations")'
+    "the body of manager.steps(n) makes several steps, so it would run fewer than n times. To run it "
+    'n times, pass count="iterations". If n counts the updates, pass count="updates"'
 )
 _NO_POSITION = (
     "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
@@ -257,7 +257,7 @@ class Loops(Feature):
         self._step.questions.skip()
         self._writer.choose()
 
-    def steps(self, number: int) -> Iterator[int]:
+    def steps(self, number: int, *, allows_several: bool = False) -> Iterator[int]:
         """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""
         num_idle = 0
         with self._loop("steps", number, self._driver.current_step) as runs:
@@ -273,7 +273,7 @@ class Loops(Feature):
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
-                if self.script.num_commits > before + 1:
+                if self.script.num_commits > before + 1 and not allows_several:
                     self._step.refusals.add(_SEVERAL_UPDATES)
 
     def count_iterations(self, number: int) -> Iterator[int]:

@@ -17,7 +17,7 @@ from ftkit.torchft.order import EarlyForward, Rotation, Votes
 
 _STALE = (
     "a forward pass ran before start_quorum(), in which this replica then received its peers' state. Its "
-    "gradients may belong to the old weights, so this step is not committed"
+    "gradients may belong to the old weights, so such a step is not committed"
 )
 _BETWEEN_VOTES = (
     "the replicas have changed between two votes that follow one start_quorum(), which torchft never does; "
@@ -108,6 +108,7 @@ class Manager(replica.Manager):
     def _check_order(self) -> None:
         if self._is_forward_early and self._heals_later and not self._optimizers:
             self._has_stale_pass = True
+            self._warn(_STALE)
 
     def start_step(self) -> int:
         """Begin a training step, unless one is running."""

@@ -42,7 +42,7 @@ def test_a_joiner_that_disagrees_leaves_and_the_member_trains_on(replicas: Repli
         first = trained(manager)
         second = trained(manager, 3000) if kind == "turn" else None
         steps_alone = 0
-        for step in manager.steps(10**6):
+        for step in manager.steps(10**6, count="updates"):
             if kind == "rate":
                 first[1].param_groups[0]["lr"] = 0.01 * (1 + member)
             if kind == "rare size":  # The member starts the predicted all-reduce without any comparison.

@@ -219,11 +219,13 @@ def test_passes_before_the_quorum_are_named_only_if_torchft_would_heal_later(pai
         def step():
             net(torch.randn(8, 4)).sum().backward()
             manager.start_quorum()
-            manager.should_commit()
+            votes.append(manager.should_commit())
 
         return step
 
+    votes = []
     pair(train, use_async_quorum=is_async)
+    assert all(votes) != is_async
     assert ("a forward pass ran before start_quorum" in caplog.text) == is_async
 
 
