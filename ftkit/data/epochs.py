@@ -351,6 +351,7 @@ class Epochs(Feature):
             self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None
         replaying = nullcontext if self.source.is_shared else loops_of(self._manager).replaying
+        self._positions.before_reading()
         with replaying(), self._counters.aside():
             for missed in range(
                 self._first_epoch if self._next_unseen is None else self._next_unseen, number

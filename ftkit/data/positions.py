@@ -117,7 +117,7 @@ class OwnPositions:
         self._at_start: list[int] = []
         """The hash of each part's state when the current epoch was opened."""
         self._at_first: list[int] = []
-        """The same for the first epoch of this process. A new process starts with these states too."""
+        """The same before this process has read anything. A new process starts with these states too."""
         self._saved: list[int] = []
 
     def state_dict(self) -> dict[str, list[int]]:
@@ -131,12 +131,16 @@ class OwnPositions:
         self.found = sorted({*self.found, *state.get("positioned", ())})
         self._saved = state["moved"]
 
+    def before_reading(self) -> None:
+        """Note the states with which this process has started, before ftkit itself changes them."""
+        self._at_first = self._at_first or [*map(_state_of, self._parts)]
+
     @contextmanager
     def opening(self) -> Iterator[None]:
         """Watch the start of an epoch, and refuse a stream that another checkpoint than ftkit's has moved."""
         saved = [] if self._at_start else self._saved
         self._at_start = [*map(_state_of, self._parts)]
-        self._at_first = self._at_first or self._at_start
+        self.before_reading()
         with self.watching():
             yield
         report(
@@ -144,7 +148,8 @@ class OwnPositions:
             (type(part).__name__ for at, part in enumerate(self._parts) if at in self.found),
         )
         for at, part in enumerate(self._parts):
-            if at in self.found and self._at_start[at] in saved and not isinstance(part, Sampler):
+            was_loaded = self._at_first[at] == self._at_start[at] in saved
+            if at in self.found and was_loaded and not isinstance(part, Sampler):
                 raise ConfigError(_LOADED % (type(part).__name__, self._name))
 
     @contextmanager
@@ -159,6 +164,7 @@ class OwnPositions:
     @contextmanager
     def not_loading(self) -> Iterator[None]:
         """Defer each `load_state_dict` to the end of the context, and omit it for a part with a position."""
+        self.before_reading()  # An adapter may load the stream's attributes, which moves no iterator.
         states: dict[int, Any] = {}
         with ExitStack() as stack:
             for at, part in enumerate(self._parts):

@@ -72,6 +72,24 @@ def test_a_position_that_the_script_loads_from_its_own_file_is_refused(tmp_path,
         Script(DataLoader(stream, 2), checkpoint_dir=tmp_path).run()
 
 
+@pytest.mark.parametrize("is_read", [False, True])
+def test_a_stream_that_ftkit_itself_has_changed_does_not_look_loaded(is_read):
+    """ftkit reads past missed epochs, and under Lightning it sends a dataset's attributes."""
+    streams = Seeking(), Seeking()
+    source, joiner = (OwnPositions(DataLoader(one), "data") for one in streams)
+    with source.opening():
+        list(streams[0])
+    joiner.load(source.state_dict())
+    if is_read:
+        joiner.before_reading()
+        list(streams[1])
+    else:
+        with joiner.not_loading():
+            streams[1].at = streams[0].at
+    with joiner.opening():
+        assert joiner.found
+
+
 def test_a_stream_that_a_new_epoch_has_reset_does_not_make_a_new_stream_look_loaded():
     stream = Seeking()
     source, joiner = (OwnPositions(DataLoader(one), "data") for one in (stream, Seeking()))
