@@ -26,7 +26,7 @@ from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, ver
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.savepoint import Savepoint
 from ftkit.loop.small_state import steps_left
-from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
+from ftkit.manager import Manager, passes_of, refusals_of, state_of, wrapper_interface
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
@@ -284,9 +284,9 @@ class Optimizer(torch.optim.Optimizer):
             with torch.enable_grad():
                 loss = closure()
         if "found_inf" in self.__dict__ and not self._passes.shares_scale:
-            self._passes.share_scale()  # Warn only once.
+            self._passes.share_scale()  # Report it only once.
             self._passes.norms.note_unknown_scaler()
-            logger.warning(
+            refusals_of(self._manager).add(
                 "torch's GradScaler keeps a separate loss scale on each replica. After a replica "
                 "restarts, gradients with different scales would be averaged; use "
                 "ftkit.GradScaler(manager, device) instead, or the result of ftkit.prepare"

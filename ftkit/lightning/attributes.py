@@ -10,18 +10,27 @@ from torch.utils.data import Dataset
 
 from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
 from ftkit.manager import adapter_interface
-from ftkit.preparation.attributes import ChangedAttributes, layers_of
+from ftkit.preparation.attribute_data import ChangedData
+from ftkit.preparation.attributes import LAYER, ChangedAttributes, layers_of
 from ftkit.runtime.state.hidden import attributes_of, walk
 
 
-def attributes_of_fit(trainer: Any) -> ChangedAttributes:
-    """Track the LightningModule, its layers, the callbacks, the datamodule and the datasets."""
+def attributes_of_fit(trainer: Any) -> tuple[ChangedAttributes, ChangedData]:
+    """Track the LightningModule, its layers and the callbacks, and the numbers of the data's objects."""
 
     def declared() -> Iterable[object]:
         manager = trainer.strategy.manager
         return () if manager is None else adapter_interface(manager).objects().values()
 
-    return ChangedAttributes(partial(_owners, trainer), OWN_ATTRIBUTES, declared)
+    def holders(*declared: object) -> Iterator[tuple[str, Any]]:
+        return (
+            one
+            for one in _owners(trainer, *declared)
+            if one[0].startswith((LAYER, "callback")) or one[0] == "module"
+        )
+
+    numbers = ChangedAttributes(partial(_owners, trainer), OWN_ATTRIBUTES, declared)
+    return numbers, ChangedData(holders, OWN_ATTRIBUTES, declared)
 
 
 def _owners(trainer: Any, *declared: object) -> Iterator[tuple[str, Any]]:

@@ -79,7 +79,7 @@ class SharedState:
     def __init__(self, strategy: Any) -> None:
         self._strategy = strategy
         self._trainer = strategy.lightning_module.trainer
-        self.attributes = attributes_of_fit(self._trainer)
+        self.attributes, self.data = attributes_of_fit(self._trainer)
         self._before_hooks = BeforeHooks(self._trainer, self.attributes)
         self._received: Any = None
         """A copy of the training state that another replica has sent, or None.
@@ -100,6 +100,7 @@ class SharedState:
         before = {
             **save_place(self._trainer, clone=lambda part: part),  # a callback may hold a whole model
             "attributes": self.attributes.save(),
+            "data": self.data.save(),
         }
         runtime = adapter_interface(self._strategy.manager)
         with patched(self, _before_validation=before):
@@ -143,6 +144,7 @@ class SharedState:
             **place,
             "hooks": {} if strategy.shards else _save_hooks(trainer),
             "attributes": self.attributes.save(),
+            "data": self.data.save(),
             "unpruned": [
                 None if _is_alias(*pair) else pair[0].detach() for pair in inside.lottery_tickets(trainer)
             ],
@@ -300,6 +302,7 @@ class SharedState:
         strategy = self._strategy
         trainer = self._trainer
         self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
+        self.data.load(state.get("data", ()), strategy.root_device)
         load_place(trainer, state)
         strategy.batch_hooks.load(trainer, state["hooked_batches"])
         if not strategy.shards:

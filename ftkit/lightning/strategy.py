@@ -246,6 +246,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         A restarted replica thereby learns which epoch the others are in, and starts there.
         """
         super().on_train_start()
+        self._shared.data.observe()
         self._shared.attributes.observe()
         fit_loop = self._trainer.fit_loop
         set_up = partial(self._shared.set_up_data, fit_loop.setup_data)

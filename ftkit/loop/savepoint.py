@@ -95,6 +95,12 @@ class Savepoint:
                 waiting += parts
         return self
 
+    def add_list(self, items: list[Any]) -> Savepoint:
+        """Remember which items a list has, but not their contents, and return this savepoint."""
+        self._states.append((items, None))
+        self.copies[id(items)] = items, list(items)
+        return self
+
     def _copy(self, value: Any, size: int) -> None:
         """Remember the content of a tensor or an array of `size` bytes."""
         content = value.detach().to(self._device, copy=True) if torch.is_tensor(value) else value.copy()

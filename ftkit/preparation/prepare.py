@@ -23,9 +23,10 @@ from ftkit.data.sources.indexed import has_order
 from ftkit.data.sources.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.loop.small_state import is_scheduler
-from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refusals_of
 from ftkit.preparation.metrics import SharedMetric, metrics_in
 from ftkit.preparation.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
+from ftkit.runtime.feature import Feature
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ _LATE_OPTIMIZER = (
     "optimizer.state.clear() instead of creating a new one"
 )
 _OWN_METRIC = (
-    "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
+    "training updates the torchmetrics object state[%r], which sees only this replica's batches. Pass it "
     "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
 )
 _HOLDER = (
@@ -185,7 +186,7 @@ def prepare(
     if prepared is None:
         prepared = _Plain(manager)
         _PREPARED[manager] = weakref.ref(prepared)
-        adapter_interface(manager).on_quorum(lambda: _check_metrics(manager))
+        adapter_interface(manager).add_feature(_MetricCheck(manager))
     prepared.tensor_parallel = tensor_parallel
     found = [_prepare_one(prepared, item, ddp_options, divided) for item in objects]
     if divided is not None and not any(
@@ -266,11 +267,31 @@ def _check_sampler(manager: Manager, size: int, readers: int) -> None:
         )
 
 
-def _check_metrics(manager: Manager) -> None:
-    """Warn of a torchmetrics metric that is in `state` instead of being prepared."""
-    for item in adapter_interface(manager).objects().values():
-        if any(metric.update.__module__ != SharedMetric.__module__ for metric in metrics_in(item)):
-            loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
+class _MetricCheck(Feature):
+    """Refuses a torchmetrics metric that is in `state` instead of being prepared, if the steps update it."""
+
+    def __init__(self, manager: Manager) -> None:
+        self._manager = manager
+        self._counts: list[dict[str, int]] = []
+        """The number of updates of each such metric, after each of this process's first steps."""
+
+    def on_commit(self) -> None:
+        """Refuse a metric that has grown in two steps in a row. A single change may be an evaluation."""
+        counts = self._counts
+        if len(counts) == 3:
+            return
+        own = {
+            name: sum(
+                one.update_count
+                for one in metrics_in(item)
+                if one.update.__module__ != SharedMetric.__module__
+            )
+            for name, item in adapter_interface(self._manager).objects().items()
+        }
+        counts.append(own)
+        for name in own if len(counts) == 3 and refusals_of(self._manager).has_several_replicas else ():
+            if counts[0].get(name, 0) < counts[1].get(name, 0) < own[name]:
+                refusals_of(self._manager).add(_OWN_METRIC % name)
 
 
 def _check_wrapped(wrapper: Any, ranks: int, *, is_whole: bool) -> None:

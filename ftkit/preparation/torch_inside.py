@@ -49,6 +49,11 @@ def host_copy(state: Any) -> Any:
     return copy.deepcopy(state, copies)
 
 
+def tensors_of(tree: Any) -> list[torch.Tensor]:
+    """Return the tensors that `map_instances` would visit, in the same order."""
+    return [one for one in tree_leaves(tree) if isinstance(one, torch.Tensor)]
+
+
 def map_instances(kind: type, function: Callable[[Any], Any], tree: Any) -> Any:
     """Return nested lists, tuples and dicts in which `function` has replaced each instance of `kind`."""
     return tree_map_only(kind, function, tree)

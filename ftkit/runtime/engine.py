@@ -62,6 +62,7 @@ from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.membership import Attendance
 from ftkit.runtime.checkpoints.ownership import Ownership
+from ftkit.runtime.checkpoints.resume_check import ResumeCheck
 from ftkit.runtime.checks.batch_check import BatchCheck
 from ftkit.runtime.checks.collective_check import CollectiveCheck
 from ftkit.runtime.checks.final_check import PATIENCE_S, FinalCheck
@@ -317,7 +318,9 @@ class Engine:
         )
         if self.checkpoints is not None or not self.settings.alone:
             features.add(Retuning(self.state.tuning), RestoreCheck(self.state, step.rank))
-            features.add(SchedulerCheck(self.state, step.rank, self.script, self.opened))
+            features.add(
+                SchedulerCheck(self.state, step.rank, self.script, step.refusals.add_for_resume, self.opened)
+            )
         if self.settings.digest_every:
             features.add(
                 HyperparameterCheck(self.state, step.num_replicas),
@@ -334,6 +337,7 @@ class Engine:
             self.opened.callback(stream.end)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = self.random_streams
+            features.add(ResumeCheck(self.state, step, self.checkpoints))
             saver = ValidationSave(
                 self.adapters,
                 step,

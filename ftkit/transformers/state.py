@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from accelerate.utils import send_to_device
 from torch import nn
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from ftkit import migrations
 from ftkit.accelerate.options import warn_of_unsendable
@@ -25,7 +25,8 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
-from ftkit.preparation.attributes import ModelAttributes
+from ftkit.preparation.attribute_data import ChangedData, is_own_class
+from ftkit.preparation.attributes import ModelAttributes, layers_of
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -79,6 +80,10 @@ class TrainerParts:
         self._initial = self._numbers()
         self._of_model = ModelAttributes(lambda: [trainer.model])
         self._of_model.observe()
+        self._data = ChangedData(
+            self._holders, ("training", *_LOCAL_ATTRIBUTES), lambda: declared, self._is_sent
+        )
+        self._data.observe()
         self.unfinished: dict[str, Any] = {}
         """Entries that replace the live ones in `state_dict`, if the state is saved during an evaluation.
 
@@ -118,6 +123,7 @@ class TrainerParts:
             "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
             "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
             "attributes": self._of_model.save(),
+            "data": self._data.save(),
             "numbers": {
                 name: n for name, n in self._numbers(self._declared).items() if n != self._initial.get(name)
             },
@@ -145,6 +151,7 @@ class TrainerParts:
             self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else device))
         self._load_numbers(state["numbers"])
         self._of_model.receive(state["attributes"])
+        self._data.load(state.get("data", ()), device)
         objects = self._objects()
         owners = self._owners()
         for name, saved in state["objects"].items():
@@ -199,6 +206,17 @@ class TrainerParts:
             for name, callback in self._callbacks()
             if not type(callback).__module__.startswith(("transformers.", "ftkit."))
         }
+
+    def _is_sent(self, holder: object, value: object) -> bool:
+        """Return whether `state_dict` has an entry of its own for an attribute's value."""
+        is_owner = holder is self._trainer or isinstance(holder, TrainerCallback)
+        return is_owner and (_holds_only_tensors(value) or _has_state(value))
+
+    def _holders(self, *declared: object) -> Iterable[tuple[str, Any]]:
+        """Return the model's layers, and the callbacks and the Trainer that the script has defined."""
+        owners = walk(self._owners(), declared=declared)
+        own = {name: one for name, one in owners.items() if is_own_class(type(one))}
+        return (own | layers_of(self._trainer.model, "model")).items()
 
     def _attributes(self, declared: Collection[object]) -> Iterator[tuple[str, Any]]:
         for prefix, owner in walk(self._owners(), declared=declared).items():

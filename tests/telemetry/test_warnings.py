@@ -21,7 +21,7 @@ CLASSES = {
     "doubt": "a common right script gives the same evidence, and the certain case is refused",
     "open": "the result may be wrong, and ftkit goes on",
 }
-MOST = {"open": 28, "doubt": 13}
+MOST = {"open": 25, "doubt": 13}
 """Lower these numbers with each fix, and never raise them."""
 LEVELS = ("warning", "error", "exception", "critical", "log")
 FORWARDERS = ("warn", "_warn", "warn_once", "_warn_once")

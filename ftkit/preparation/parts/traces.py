@@ -31,6 +31,7 @@ _MUTABLE = (*CONTAINERS, tuple, np.ndarray, torch.Tensor)
 _LARGE_BYTES = 2**20
 _LARGE_LENGTH = 1000
 """A value of this size counts as a constant, such as a dataset, if no part of a first step changes it."""
+_LOG_LENGTH = 16
 _MISSING = object()
 
 Table = dict[str, Any]
@@ -45,6 +46,14 @@ class _Value(NamedTuple):
     load: Callable[[Any], object] | None = None
     table: Table | None = None
     """The attributes or the buffers of its holder, if it is one of them."""
+    is_log: bool = False
+    """Whether it is a long list that keeps growing, such as the outputs of an epoch's steps."""
+
+    def add_to(self, savepoint: Savepoint) -> Savepoint:
+        """Remember the content. Copying a log's old items would make each step slower than the last."""
+        if self.is_log:
+            return savepoint.add_list(self.read())
+        return savepoint.add(self.read(), self.load, is_shallow=self.load is None)
 
 
 def _is_metric(holder: object) -> bool:
@@ -70,10 +79,7 @@ class _Mark:
         self._tables = tables
         self._copies = [*map(dict, tables)]
         self._values = [*_values_in(tables)]
-        self.contents = [
-            (value, Savepoint(on_host=on_host).add(value.read(), value.load, is_shallow=value.load is None))
-            for value in values
-        ]
+        self.contents = [(value, value.add_to(Savepoint(on_host=on_host))) for value in values]
 
     def assignments(self) -> list[tuple[Table, str, Any]]:
         """Return each attribute that has been assigned or deleted since, with its earlier value."""
@@ -121,6 +127,7 @@ class Traces:
         self._ignored = _OF_TORCH
         self._is_learning = True
         self._constants: set[tuple[int, str]] = set()
+        self._lengths: dict[tuple[int, str], int] = {}
         self._changed: set[tuple[int, str]] = set()
         self._of_own_parts: list[Callable[[], None]] = []
         self._drawn_in = self._ran_in = 0
@@ -158,18 +165,21 @@ class Traces:
         wrapped = {id(one): one for replica in self._passes.replicas for one in replica.modules}
         others: dict[int, nn.Module] = {}
         values = []
-        for name, item in self._objects.by_name.items():
+        for label, item in self._objects.by_name.items():
             if isinstance(item, nn.Module):
                 others |= {id(one): one for one in item.modules() if id(one) not in wrapped}
             elif not isinstance(item, torch.optim.Optimizer | RandomGenerator | Iterable):
-                values.append(_Value((0, name), partial(save_object, item), partial(load_object, item)))
+                values.append(_Value((0, label), partial(save_object, item), partial(load_object, item)))
         holders = [*wrapped.values(), *others.values(), *self._holders]
         holders = [holder for holder in holders if with_metrics or not _is_metric(holder)]
         for holder in holders:
             table = vars(holder)
             for key in table.keys() - self._ignored:
                 if type(value := table[key]) not in CONSTANTS and _is_mutable(value):
-                    values.append(_Value((id(holder), key), partial(_itself, value), table=table))
+                    name = id(holder), key
+                    values.append(
+                        _Value(name, partial(_itself, value), None, table, self._is_log(name, value))
+                    )
             if id(holder) in others:
                 buffers: Table = buffers_of(others[id(holder)])
                 for key, one in buffers.items():
@@ -177,6 +187,10 @@ class Traces:
         if not self._is_learning:
             values = [value for value in values if value.name not in self._constants]
         return _Mark(holders, values, on_host=self._is_learning)
+
+    def _is_log(self, name: tuple[int, str], value: object) -> bool:
+        """Return whether a list has grown by many items since this process first saw it."""
+        return type(value) is list and len(value) > self._lengths.setdefault(name, len(value)) + _LOG_LENGTH
 
     def learn(self, mark: _Mark) -> None:
         """In the first step, find the large values that a part has left as they were."""

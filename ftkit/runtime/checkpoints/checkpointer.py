@@ -175,6 +175,11 @@ class Checkpointer(Feature):
         """
 
     @property
+    def unsavable(self) -> str:
+        """Names a value in the state for which the last checkpoint has failed, or is empty."""
+        return self._saver.unsavable
+
+    @property
     def resumed(self) -> Checkpoint | None:
         """The checkpoint that this rank has just resumed from, or None.
 

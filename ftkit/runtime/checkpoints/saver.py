@@ -30,6 +30,7 @@ from ftkit.runtime.checkpoints.switch import INNER
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
+from transport import UnsupportedState
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +62,8 @@ class Saver:
         """When this rank last helped to write a checkpoint, or else when it started."""
         self._whole_s = 0.0
         """An estimate of the seconds that one replica needs to write the whole state."""
+        self.unsavable = ""
+        """Names a value in the state that no checkpoint can hold."""
         self._is_hopeless = False
         """Whether the last failure has a cause that waiting does not cure."""
         self.has_failed = False
@@ -454,6 +457,7 @@ class Saver:
         why = first_line(error) if isinstance(error, CheckpointError) else repr(error)
         logger.error("could not write the checkpoint of step %d: %s", version.step, why)
         self._is_hopeless = isinstance(error, CheckpointDirInUse) or not isinstance(error, CheckpointError)
+        self.unsavable = str(error) if isinstance(error, UnsupportedState) else ""
         self._schedule.retry_later(time.monotonic())
         self._quorums.record("checkpoint_failed", why=why)
         self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))

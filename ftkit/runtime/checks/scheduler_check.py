@@ -1,4 +1,4 @@
-"""Notice one of torch's schedulers that changes the job's rates, but is not in the replicated state.
+"""Refuse one of torch's schedulers that changes the job's rates, but is not in the replicated state.
 
 A replica that joins or resumes would begin such a schedule again. Most schedulers multiply the current rate,
 so a warm-up that begins again drives the rate far above its plan.
@@ -7,7 +7,6 @@ so a warm-up that begins again drives the rate far above its plan.
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -25,8 +24,6 @@ from ftkit.errors import ConfigError
 from ftkit.process.changes import Patch, undo_later
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
-
-logger = logging.getLogger(__name__)
 
 _UNDECLARED = (
     "the scheduler %s changes the learning rate, but is not in the replicated state, so a replica that joins "
@@ -51,8 +48,16 @@ class SchedulerCheck(Feature):
 
     in_local_training = False  # Each replica follows its own schedule there.
 
-    def __init__(self, state: StateRegistry, rank: Rank, script: Script, opened: ExitStack) -> None:
+    def __init__(
+        self,
+        state: StateRegistry,
+        rank: Rank,
+        script: Script,
+        refuse: Callable[[str], None],
+        opened: ExitStack,
+    ) -> None:
         self._state = state
+        self._refuse = refuse
         self._rank = rank
         self._script = script
         self._uses: MutableMapping[LRScheduler, _Use] = WeakIdKeyDictionary()
@@ -84,7 +89,7 @@ class SchedulerCheck(Feature):
         return any(group is first for one in self._state.optimizers() for group in one.param_groups)
 
     def before_step(self) -> None:
-        """Refuse a new scheduler that the state lacks, or warn of it."""
+        """Refuse a scheduler that the state lacks."""
         if not self._due or self._rank.role is not Role.MEMBER:
             return
         due = self._due
@@ -99,8 +104,7 @@ class SchedulerCheck(Feature):
                 continue
             if self._uses[scheduler].is_refused:
                 raise ConfigError(_UNDECLARED % type(scheduler).__name__)
-            if not self._state.has_warned_of_schedule:
-                logger.warning(_UNDECLARED, type(scheduler).__name__)
+            self._refuse(_UNDECLARED % type(scheduler).__name__)
 
 
 def _holds(part: Mapping[Any, Any], own: Mapping[str, Any]) -> bool:

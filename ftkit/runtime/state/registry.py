@@ -123,7 +123,6 @@ class StateRegistry:
         self.tuning = Tuning()
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
-        self.has_warned_of_schedule = False
         self._postponing: list[Callable[[], bool]] = []
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
@@ -306,7 +305,6 @@ class StateRegistry:
         if "timm.scheduler" in sys.modules:
             is_scheduled |= any("initial_lr" in one.param_groups[0] for one in self._optimizers)
         if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
-            self.has_warned_of_schedule = True
             logger.warning(
                 "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
                 "A replica that rejoins would train with a different rate and diverge. Prepare or set up "

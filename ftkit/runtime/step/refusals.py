@@ -29,6 +29,7 @@ class Refusals(Feature):
         self._own: dict[str, str] = {}
         """Each reason, and the same text with the script's line."""
         self._agreed = ""
+        self._spoils_resume = False
         self.follows_torchft = False
         """Whether the program is written for torchft, which would run it in spite of these findings."""
 
@@ -41,7 +42,7 @@ class Refusals(Feature):
     @property
     def _may_stop(self) -> bool:
         """A single replica trains as it would without ftkit, so it gets a warning until a peer joins it."""
-        return self.has_several_replicas and not self.follows_torchft
+        return (self.has_several_replicas or self._spoils_resume) and not self.follows_torchft
 
     def add(self, reason: str) -> None:
         """Stop the job at its next vote. `reason` says what is wrong, and what to change."""
@@ -49,6 +50,11 @@ class Refusals(Feature):
             self._own[reason] = _with_line(reason)
             if not self._may_stop:
                 logger.warning("%s", reason)
+
+    def add_for_resume(self, reason: str) -> None:
+        """Call `add` for a state that would be forgotten, which also stops a single replica that resumes."""
+        self._spoils_resume |= self._quorums.settings.checkpoint_dir is not None
+        self.add(reason)
 
     def stop(self, reason: str) -> bool:
         """Stop the job in the running vote, and return whether that is allowed.

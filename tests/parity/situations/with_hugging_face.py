@@ -558,3 +558,22 @@ def total_flos_counts_the_work_of_all_ranks(run):
 
     trainer = Trainer(Counted(), arguments(run), train_dataset=rows(), callbacks=callbacks(run))
     return train(trainer) | {"flos": trainer.state.total_flos}
+
+
+@situation(kind="healing", extended=True)
+def a_tensor_of_the_model_and_a_list_of_a_callback_in_attributes(run):
+    class Shifted(Regression):
+        def forward(self, labels):
+            return {"loss": mse(self.net(X[labels]), Y[labels] + self.shift)}
+
+    class Shifting(transformers.TrainerCallback):
+        def __init__(self):
+            self.norms = []
+
+        def on_step_end(self, args, state, control, model, **_):
+            self.norms.append(Y[state.global_step].norm().item())
+            model.shift = 0.5 * model.shift + sum(self.norms) / 100
+
+    model = Shifted()
+    model.shift = torch.zeros(())
+    return fit(run, model, rows(), Shifting())

@@ -772,3 +772,27 @@ def a_sum_in_fabrics_evaluation_counts_each_sample_once(run):
         sums = {"count": torch.tensor(len(rows)), "total": X[rows].sum()}
         found = {name: fabric.all_reduce(own, reduce_op="sum") for name, own in sums.items()}
     return tensors_of(net) | found
+
+
+@situation(kind="healing")
+def a_dict_of_tensors_a_list_and_a_helper_object_in_attributes(run):
+    class Schedule:
+        weight = 1.0
+
+    class Taught(Module):
+        def __init__(self):
+            super().__init__()
+            self.teacher = {"targets": torch.zeros(len(Y[0]))}
+            self.schedule, self.norms = Schedule(), []
+
+        def training_step(self, rows):
+            taught = self.teacher["targets"].expand_as(Y[rows])
+            weight = self.schedule.weight / (1 + sum(self.norms))
+            return super().training_step(rows) + weight * mse(self.net(X[rows]), taught)
+
+        def on_train_batch_end(self, *_):
+            self.teacher["targets"].data.lerp_(Y[self.global_step], 0.3)
+            self.schedule.weight *= 1.2
+            self.norms.append(Y[self.global_step].norm().item() / 100)
+
+    return fit(run, Taught())

@@ -1,4 +1,6 @@
-"""A scheduler that a resume would begin again is refused or named, and any other gets no warning."""
+"""A scheduler that a resume would begin again is refused, and any other gets no warning."""
+
+from contextlib import nullcontext, suppress
 
 import pytest
 import torch
@@ -17,7 +19,8 @@ NAMED = "is not in the replicated state"
 @pytest.fixture
 def job(tmp_path):
     """Yield a manager, a prepared optimizer with a prepared schedule, and a function that runs an epoch."""
-    with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path)) as manager:
+    # The end of the block repeats a refusal that the test has caught.
+    with suppress(ConfigError), ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path)) as manager:
         net = nn.Linear(1, 1)
         optimizer = torch.optim.SGD(net.parameters(), 0.1)
         parts = net, optimizer, DataLoader(torch.ones(8, 1), 2), schedules.StepLR(optimizer, 1)
@@ -52,14 +55,18 @@ def test_a_warm_up_that_the_first_epoch_creates_is_refused_at_once(job, create):
 
 
 @pytest.mark.parametrize("created_in", [None, 1])
-def test_a_second_or_late_scheduler_outside_the_state_gets_one_warning(job, created_in, caplog):
-    """A stop in a later epoch would discard the training so far."""
+def test_a_second_or_late_scheduler_outside_the_state_is_refused_after_two_steps(job, created_in):
     manager, optimizer, train = job
-    step = schedules.LinearLR(optimizer).step if created_in is None else lambda: None
-    for epoch in manager.epochs(3):
-        step = schedules.LinearLR(optimizer).step if epoch == created_in else step
-        train(step)
-    assert caplog.text.count(f"LinearLR changes the learning rate, but {NAMED}") == 1
+
+    def run():
+        step = schedules.LinearLR(optimizer).step if created_in is None else lambda: None
+        for epoch in manager.epochs(3):
+            step = schedules.LinearLR(optimizer).step if epoch == created_in else step
+            train(step)
+
+    with pytest.raises(ConfigError, match=f"LinearLR changes the learning rate, but {NAMED}"):
+        run()
+    assert manager.current_step() == 2 + 4 * (created_in or 0)
 
 
 @pytest.mark.parametrize("create", KINDS)
@@ -77,16 +84,16 @@ def test_a_scheduler_in_the_state_gets_no_warning(job, create, has_callbacks, ca
 
 
 @pytest.mark.parametrize("lag", [0, 1])
-def test_a_state_that_has_only_the_position_counts_if_that_is_this_schedulers(job, lag, caplog):
+def test_a_state_that_has_only_the_position_counts_if_that_is_this_schedulers(job, lag):
     """torchtitan saves nothing else. Another position belongs to another scheduler."""
     manager, optimizer, train = job
     schedule = schedules.LambdaLR(optimizer, lambda step: 1 / (1 + step))
     manager.register_state_dict_fn(
         "own", schedule.load_state_dict, lambda: {"last_epoch": schedule.last_epoch - lag}
     )
-    for _ in manager.epochs(2):
-        train(schedule.step)
-    assert caplog.text.count(NAMED) == lag
+    with pytest.raises(ConfigError, match=NAMED) if lag else nullcontext():
+        for _ in manager.epochs(2):
+            train(schedule.step)
 
 
 def test_a_scheduler_that_needs_no_state_gets_no_warning(job, caplog):
