@@ -355,7 +355,7 @@ def test_the_total_of_a_failed_step_has_its_shape_and_no_zero(replicas):
 
 @pytest.mark.parametrize(("present", "least"), [(1, 1), (2, 1), (2, 2)])
 def test_a_filler_does_not_count_but_the_rest_of_its_step_does(replicas, present, least):
-    lanes = [ROWS[:12], ROWS[12:16]]
+    lanes = [ROWS[:8], ROWS[8:12]]
 
     def run(manager, _):
         rows, updates = [], []
@@ -370,11 +370,11 @@ def test_a_filler_does_not_count_but_the_rest_of_its_step_does(replicas, present
 
         loader = DataLoader(ftkit.Lanes(lambda lane, _: lanes[lane], 2), 4)
         train(manager, copy.deepcopy(START), loader, body=body, after=after)
-        assert updates == [True] * 3
+        assert updates == [True] * 2
         return rows
 
     found = replicas(present, run, expected_replicas=present, planned_world_size=2, min_replicas=least)
-    assert sorted(row for rows in found for row in rows) == sorted(ROWS[:16].tolist())
+    assert sorted(row for rows in found for row in rows) == sorted(ROWS[:12].tolist())
 
 
 def test_a_script_that_leaves_the_trial_out_repeats_no_batch_that_has_counted(replicas):

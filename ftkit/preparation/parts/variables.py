@@ -21,6 +21,7 @@ from typing import NamedTuple, TypeVar, cast
 import torch
 
 from ftkit.data.drawn import LoadedPart
+from ftkit.runtime.checks.group_calls import parse_source
 from ftkit.runtime.state.digest import sums_of
 from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.step.planned import PlannedBatch
@@ -125,10 +126,7 @@ def _read_loop(loop: ast.For) -> _Loop:
 @cache
 def _loops_in(source: str) -> dict[int, _Loop]:
     """Return the loops over the parts in a file, by each line of their heads."""
-    try:
-        nodes = ast.walk(ast.parse(source))
-    except SyntaxError:  # The file was edited, or is a notebook's cell.
-        return {}
+    nodes = ast.walk(parse_source(source))
     loops = (one for one in nodes if isinstance(one, ast.For) and "parts" in _names(one.iter))
     return {line: _read_loop(one) for one in loops for line in range(one.lineno, one.iter.lineno + 1)}
 

@@ -111,10 +111,15 @@ _parsing = threading.Lock()
 @functools.lru_cache
 def syntax_of(file: str) -> ast.Module:
     """Return the syntax tree of a source file, which is empty if the file cannot be read."""
+    return parse_source("".join(linecache.getlines(file)))
+
+
+def parse_source(source: str) -> ast.Module:
+    """Return the syntax tree of a source text, which is empty if the text is not valid Python."""
     try:
         with _parsing:
-            return ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):  # It has been edited since.
+            return ast.parse(source)
+    except (SyntaxError, ValueError):  # The file has been edited since, or is a notebook's cell.
         return ast.Module([], [])
 
 
