@@ -21,10 +21,10 @@ from typing import Any, Final, TypeVar
 import fsspec
 import psutil
 import tenacity
-from fsspec.asyn import sync
 from fsspec.implementations.local import LocalFileSystem
 
 from ftkit.checkpoint.limits import GLANCE_S, limited, request
+from ftkit.checkpoint.s3fs_inside import list_folder
 from ftkit.config.paths import escape_path
 from ftkit.errors import ConfigError, StorageError
 
@@ -198,8 +198,7 @@ class Storage:
         def attempt() -> dict[str, int | None]:
             full = self._full(folder)
             if _EXTRAS.get(self._protocol) == "s3":
-                # If s3fs's `ls` finds nothing, it lists the whole parent, which may hold a dataset.
-                found = sync(self._fs.loop, self._fs._lsdir, full)
+                found = list_folder(self._fs, full)
                 if not (found or folder) and self._fs.isfile(full):
                     found = [{"name": full, "type": "file"}]
             else:

@@ -63,7 +63,7 @@ def test_lanes_that_wait_for_an_endless_one_are_named(length, interleave, warns,
         for _ in script.manager.steps(3):
             script.train(next(batches))
     assert (
-        ("2 of the 3 lanes of the loader 'data0' wait" in caplog.text)
+        ("2 of the 3 lanes of the loader 'data0' were never trained" in caplog.text)
         == ("interleave" in caplog.text)
         == warns
     )

@@ -197,9 +197,9 @@ def test_no_checkpoint_divides_an_iteration_with_several_updates(point, tmp_path
     assert train_in_rounds(once("0.0", do=pytest.fail), checkpoint_dir=tmp_path) == train_in_rounds()
 
 
-def test_a_loop_over_updates_keeps_its_count_and_names_the_other_one(caplog):
+def test_a_loop_that_declares_its_updates_keeps_that_count(caplog):
     assert train_in_turns(once(do=fail), "updates", ())[1]["seen"] == [0, 2, 4, 6]
-    assert caplog.text.count('count="iterations"') == 1
+    assert 'count="iterations"' not in caplog.text
     with pytest.raises(ConfigError, match="not 'batches'"):
         train_in_turns(once(do=fail), "batches")
 

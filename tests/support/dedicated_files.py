@@ -1,7 +1,8 @@
-"""The files that may use the private interfaces of torch and gRPC."""
+"""The files that may use the private interfaces of torch, gRPC and s3fs."""
 
 DEDICATED = {
     "algorithms/torch_inside.py",
+    "checkpoint/s3fs_inside.py",
     "checkpoint/torch_inside.py",
     "etcd/grpc_inside.py",
     "groups/torch_inside.py",
