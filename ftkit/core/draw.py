@@ -78,7 +78,7 @@ class Draw:
         present = len(self.ranks)
         numbers = (number for number, taker in enumerate(self.ranks) if taker in takers)
         slots = (slot for one in numbers for slot in parts.rule.slots_of(self.start.index, one, present))
-        return [parts[slot] for slot in sorted(slots)]
+        return [parts[slot] for slot in sorted(slots) if slot < len(parts)]
 
     def loads(self) -> dict[Taker, int]:
         """Return how many whole batches each rank runs."""

@@ -229,7 +229,7 @@ def test_only_changed_attributes_that_describe_no_cache_are_sent():
     module, trainer = Module(), trainer_with()
     trainer.strategy.connect(module)
     module.rank, module.weight, module.net[0].cached_length, module.net[0].cache = 1, 1.0, 0, None
-    attributes = attributes_of_fit(trainer)
+    attributes, _ = attributes_of_fit(trainer)
     attributes.observe()
     module.weight, module.last_output, module.net[1].momentum = 0.5, torch.ones(1), 0.2
     module.net[0].cached_length, module.net[0].cache = 8, torch.ones(8)

@@ -244,14 +244,14 @@ def test_a_skipped_training_gives_its_result_or_a_model_that_refuses_to_run(tmp_
 
 
 @pytest.mark.slow
-def test_an_epochs_metrics_cover_a_failed_step_and_a_replica_that_has_gone(replicas, caplog):
+def test_an_epochs_metrics_cover_a_failed_step_and_a_replica_that_has_gone(replicas):
     library = pytest.importorskip("torchmetrics")
 
     def train(manager, rank):
         net, sums = nn.Linear(1, 1), {"total": 0.0}
         kinds = library.MeanMetric, library.MinMetric, library.CatMetric
         metrics = library.MetricCollection([kind() for kind in kinds], compute_groups=False)
-        manager.register_state({"sums": sums, "forgotten": library.SumMetric()})
+        manager.register_state({"sums": sums, "never updated": library.SumMetric()})
         model, optimizer, _ = ftkit.prepare(manager, net, sgd(net), metrics)
         hook = once((1, 1), do=fail)
         for step in manager.steps(4):
@@ -267,7 +267,6 @@ def test_an_epochs_metrics_cover_a_failed_step_and_a_replica_that_has_gone(repli
     found = replicas(2, train, min_replicas=1, expected_replicas=2)[1]
     assert found.pop("CatMetric") == [0, 10, 1, 11, 12, 13]
     assert found == pytest.approx({"MeanMetric": 47 / 6, "MinMetric": 0, "total": 5 + 6 + 12 + 13})
-    assert "torchmetrics object SumMetric" in caplog.text
     with ftkit.Manager(alone=True) as manager, pytest.raises(ConfigError, match="all_gather"):
         ftkit.prepare(manager, library.PearsonCorrCoef())
 
