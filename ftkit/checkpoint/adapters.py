@@ -61,6 +61,6 @@ def export_adapter(reader: Reader, model: Model, name: str, folder: Path) -> int
             raise ConfigError(f"the model has {len(found)} tensors named {key}; choose another with --model")
         adapter.weights[theirs] = found[0]
     folder.mkdir(exist_ok=True)
-    export(reader, adapter, folder / "adapter_model.safetensors")
+    count = export(reader, adapter, folder / "adapter_model.safetensors")
     (folder / "adapter_config.json").write_text(adapters[name]["config"], encoding="utf-8")
-    return len(adapter.weights)
+    return count

@@ -28,6 +28,8 @@ The name can appear anywhere in a state dict key, because any submodule may be c
 """
 _WRAPPERS: Final = ("module.", "_forward_module.")
 """The prefixes that DistributedDataParallel and Fabric add to all keys."""
+_AVERAGES: Final = {"n_averaged": "module.", "initted": "ema_model."}
+"""A key that only torch's `AveragedModel` or ema-pytorch's `EMA` has, and the prefix of its network."""
 
 
 @dataclass
@@ -155,8 +157,17 @@ def plain_keys(keys: list[str]) -> list[str]:
     return keys
 
 
-def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = False) -> None:
-    """Write a model to a safetensors file, which appears only once it is complete.
+def plain_weights(model: Model) -> dict[str, tuple[int, TensorEntry]]:
+    """Return a model's weights under the keys of the plain network, also if it is a moving average."""
+    weights = model.weights
+    for counter, prefix in _AVERAGES.items():
+        inner = {key.removeprefix(prefix): one for key, one in weights.items() if key.startswith(prefix)}
+        weights = inner if inner and counter in weights else weights
+    return dict(zip(plain_keys(list(weights)), weights.values(), strict=True))
+
+
+def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = False) -> int:
+    """Write a model to a safetensors file, which appears only once it is complete. Return the tensor count.
 
     Only one tensor is in memory at a time. Tied weights are written under each of their keys.
     """
@@ -166,17 +177,16 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
             "Resume with the same sharding, and gather and save the model in the script. For a PEFT model, "
             "use --adapter"
         )
-    keys = list(model.weights)
-    names = dict(zip(keys, keys if keep_prefixes else plain_keys(keys), strict=True))
-    entries = {key: entry for key, (_, entry) in model.weights.items()}
-    keys.sort(key=lambda key: -ITEMSIZES[entries[key].dtype])  # This aligns every tensor.
-    header = safetensors_header((names[key], entries[key].dtype, entries[key].whole_shape) for key in keys)
+    weights = model.weights if keep_prefixes else plain_weights(model)
+    entries = {key: entry for key, (_, entry) in weights.items()}
+    keys = sorted(weights, key=lambda key: -ITEMSIZES[entries[key].dtype])  # This aligns every tensor.
+    header = safetensors_header((key, entries[key].dtype, entries[key].whole_shape) for key in keys)
     partial = path.with_name(f".{path.name[:200]}.{secrets.token_hex(4)}.part")
     try:
         with partial.open("xb") as file:
             file.write(header)
             for key in keys:
-                rank, entry = model.weights[key]
+                rank, entry = weights[key]
                 file.write(memory_view(memory_of(reader.whole_tensor(rank, entry.name))))
             file.flush()
             os.fsync(file.fileno())
@@ -188,3 +198,4 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
             shutil.copyfile(partial, path)  # A mounted bucket may be unable to rename a file.
     finally:
         partial.unlink(missing_ok=True)
+    return len(keys)

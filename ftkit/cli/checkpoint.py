@@ -7,6 +7,9 @@ such as `weight.scale`, and a sharded one is an error. With DiLoCo and LocalSGD,
 parameters in float32. If DiLoCo has a list of fragments, the script must also put the whole model into
 `state`.
 
+A Hugging Face model becomes a folder for `from_pretrained`, unless FILE ends in .safetensors. The folder has
+no tokenizer and no custom code. The checkpoints of ftkit 0.9 and earlier have no configuration for it.
+
 `export --adapter` does not work for prompt tuning, nor for checkpoints of version 0.1.0. The folder holds
 embeddings only if they are in `modules_to_save`.
 """
@@ -35,6 +38,7 @@ examples:
   ftkit checkpoint list s3://bucket/run-7                       show the checkpoints, newest first
   ftkit checkpoint verify s3://bucket/run-7                     read them and compare all checksums
   ftkit checkpoint export s3://bucket/run-7 model.safetensors   write the newest model as one file
+  ftkit checkpoint export run-7 my-model                        write a folder for from_pretrained
   ftkit checkpoint export run-7 ema.safetensors --model ema --step 500
   ftkit checkpoint copy run-7 s3://archive/run-7 --step 500     copy one step with all that it needs
 
@@ -56,11 +60,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action.add_argument("--step", type=int, metavar="N", help="use only the checkpoint of this step")
         add_json(action)
     copy.add_argument("target", metavar="TARGET", help="the directory or URL that receives the folder")
-    export.add_argument("output", metavar="FILE", help="the local file to write, such as model.safetensors")
+    export.add_argument("output", metavar="FILE", help="the local file or folder to write")
     export.add_argument("--model", metavar="NAME", help="the model to export, if the state has several")
     text = "write only the adapter of a PEFT model, or the one with this name, into the folder FILE"
     export.add_argument("--adapter", nargs="?", const="default", metavar="NAME", help=text)
-    text = "keep `module.` and `_orig_mod.`, which DDP and torch.compile add to the keys"
+    text = "keep `module.` and `_orig_mod.`, which wrappers and torch.compile add to the keys"
     export.add_argument("--keep-prefixes", action="store_true", help=text)
 
 
@@ -171,25 +175,29 @@ def _as_text(rows: list[dict[str, Any]], good: str) -> str:
 def _export(store: CheckpointStore, args: argparse.Namespace, checkpoint: Checkpoint) -> None:
     from ftkit.checkpoint.adapters import export_adapter
     from ftkit.checkpoint.export import choose_model, export, find_models
+    from ftkit.checkpoint.pretrained import export_pretrained, find_pretrained
     from transport.errors import TransportError
 
     output = Path(args.output)
-    is_taken = output.is_dir() if args.adapter is None else output.is_file()
-    if "://" in args.output or is_taken or not output.parent.is_dir():
-        raise ConfigError(
-            "the output must be a file in an existing local folder, such as model.safetensors; with "
-            "--adapter, it must be a folder"
-        )
     try:
         reader = store.reader(checkpoint)
         models = find_models(reader.manifest)
         name = choose_model(models, args.model)
-        if args.adapter is None:
-            export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
-            count, left_out = len(models[name].weights), sorted(models[name].others)
-        else:
+        pretrained = [] if output.suffix == ".safetensors" else find_pretrained(reader, models[name])
+        is_taken = output.is_file() if pretrained or args.adapter is not None else output.is_dir()
+        if "://" in args.output or is_taken or not output.parent.is_dir():
+            raise ConfigError(
+                "the output must be a file in an existing local folder, such as model.safetensors; for a "
+                "Hugging Face model it may be a folder, and with --adapter it must be one"
+            )
+        left_out = []
+        if args.adapter is not None:
             count = export_adapter(reader, models[name], args.adapter, output)
-            left_out = []
+        elif pretrained:
+            count = export_pretrained(reader, models[name], pretrained, output)
+        else:
+            count = export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
+            left_out = sorted(models[name].others)
     except TransportError as error:
         raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
     if left_out:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from ftkit.checkpoint.adapters import ADAPTERS, describe_adapters
+from ftkit.checkpoint.pretrained import PRETRAINED, describe_pretrained
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import Settings
 from ftkit.core.layout import first_difference
@@ -140,7 +141,7 @@ class Contents:
         """
         self.edits: Edits | None = None
         """The comparison of checkpoints with the script. It is None in local training."""
-        self._adapters: dict[str, object] = {}
+        self._for_export: dict[str, object] = {}
 
     @rare_collections()
     def record_setup(self, *, is_trained: bool) -> None:
@@ -149,7 +150,8 @@ class Contents:
         `is_trained` means that the script has loaded a checkpoint of its own.
         """
         self.layout = self._registry.parameter_layout()
-        self._adapters = describe_adapters(self._registry.models())
+        models = self._registry.models()
+        self._for_export = {ADAPTERS: describe_adapters(models), PRETRAINED: describe_pretrained(models)}
         if self.local is None:
             self.edits = Edits(self._registry, is_trained=is_trained)
 
@@ -248,7 +250,7 @@ class Contents:
             "continues": self.loop.continues,
             PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
             **({PLAN: plan} if (plan := self._plan()) else {}),
-            **({ADAPTERS: self._adapters} if self._adapters else {}),
+            **{key: found for key, found in self._for_export.items() if found},
         }
 
     def may_overshoot(self, checkpoint: Checkpoint) -> bool:
