@@ -47,7 +47,7 @@ from transport.source.server import SourceServer
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
 from transport.state.folders import open_folder
-from transport.state.manifest import DEFAULT_CHUNK, MAX_CHUNK, MIN_CHUNK
+from transport.state.manifest import DEFAULT_CHUNK, MAX_CHUNK, MIN_CHUNK, check_sendable
 from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
 
@@ -209,6 +209,7 @@ class HTTPTransport(Closing):
         self._check_open()
         self.withdraw()
         encoded = encode(state, version=version, chunk_bytes=self._chunk_bytes)
+        check_sendable(encoded.manifest)
         self._put(encoded, snapshot=snapshot, in_use=in_use)
 
     def forward(self, version: str, state: object, *, snapshot: bool = False) -> None:

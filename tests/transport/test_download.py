@@ -16,7 +16,7 @@ from safetensors.torch import load, load_file, save_file, save_model
 
 from transport import StateMismatch
 from transport.cli import main
-from transport.errors import MalformedState
+from transport.errors import MalformedState, UnsupportedState
 from transport.state.encoded import Encoded, decode, encode
 from transport.state.folders import SMALL, FolderSink, open_folder
 
@@ -251,3 +251,23 @@ def test_a_stock_file_with_tied_weights_loads_into_its_model(make_transport, ser
     torch.testing.assert_close(tied.state_dict(), saved.state_dict())
     with pytest.raises(StateMismatch, match="not at the source"):
         joiner.fetch(urls, "m", untied.state_dict(), deadline_s=60)
+
+
+def test_a_name_in_latin_1_is_kept_and_the_icon_of_macos_is_left_out(make_transport, tmp_path):
+    served = tmp_path / "served"
+    served.mkdir()
+    names = {os.fsdecode(b"r\xe9sum\xe9.txt"), "résumé.txt", "._model", ".DS_Store"}
+    for name in (*names, "Icon\r"):
+        (served / name).write_bytes(os.fsencode(name))
+    source = make_transport()
+    source.publish_folder("m", served)
+    assert main(["fetch", source.address, "-o", str(tmp_path / "out")]) == 0
+    found = {path.name: path.read_bytes() for path in (tmp_path / "out").iterdir()}
+    assert found == {name: os.fsencode(name) for name in names}
+
+
+def test_a_state_with_too_many_plain_values_is_refused_by_its_source(make_transport, monkeypatch):
+    monkeypatch.setattr("transport.state.manifest.MAX_MANIFEST", 1 << 20)
+    state = {"model": {"w": torch.ones(2)}, "progress": {"step": 1, "generations": ["x" * 20_000] * 70}}
+    with pytest.raises(UnsupportedState, match=r"state at progress/generations: .* only 1 MiB"):
+        make_transport().publish("v", state)

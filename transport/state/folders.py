@@ -36,10 +36,11 @@ from transport.state.tensors import memory_view
 
 _LOST: Final = "lost+found"
 """The folder that even a new ext4 volume has, and that only root can read."""
-SKIPPED: Final = (".git", ".cache", _LOST)
-"""The names of the subfolders that are never published.
+SKIPPED: Final = (".git", ".cache", _LOST, "Icon\r")
+"""The names that are never published.
 
-Git and huggingface_hub keep duplicates of the files, and credentials, in the first two.
+Git and huggingface_hub keep duplicates of the files, and credentials, in the first two. macOS keeps a
+folder's icon in the last.
 """
 SMALL: Final = 1 << 20
 """The size in bytes below which a file is read into memory instead of being memory-mapped.
@@ -61,7 +62,7 @@ def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CH
     for name, file in files:
         _check_name(name)
         memories.append(map_file(file) if file.stat().st_size >= SMALL else _read(file))
-        sizes[name] = memories[-1].numel()
+        sizes[os.fsencode(name).decode(errors="backslashreplace")] = memories[-1].numel()
     manifest = msgspec.structs.replace(describe_bytes(version, chunk_bytes, sizes), is_folder=True)
     return Encoded(parse(dump(manifest)), memories)  # Parsing applies the limits that a client applies.
 
@@ -90,9 +91,16 @@ def _read(file: Path) -> torch.Tensor:
 
 def _check_name(name: str) -> None:
     """Check that a file name is a relative path that stays inside the folder, or raise `MalformedState`."""
-    is_odd = re.search(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff\\]", name)  # Surrogates stand for invalid UTF-8.
+    is_odd = re.search(r"[\x00-\x1f\x7f-\x9f\\]", name)
     if is_odd or any(part in ("", ".", "..") for part in name.split("/")):
         raise MalformedState(f"the file name {name[:200]!r} is not a plain path inside the folder")
+
+
+def _local_name(sent: str) -> str:
+    r"""Return a received file's name. A byte that is not UTF-8, as in Latin-1, is sent in the form `\xe9`."""
+    raw = re.sub(rb"\\x([89a-f][0-9a-f])", lambda found: bytes([int(found[1], 16)]), sent.encode())
+    _check_name(name := os.fsdecode(raw))
+    return name
 
 
 class FolderSink(Closing):
@@ -123,9 +131,8 @@ class FolderSink(Closing):
         found = [(entry.block, entry.dtype, entry.shape, entry.stride) for entry in manifest.tensors]
         if found != [(i, "uint8", (block.nbytes,), None) for i, block in enumerate(manifest.blocks)]:
             raise MalformedState("the manifest of a folder must describe each file as one block of bytes")
-        for entry in manifest.tensors:
-            _check_name(entry.name)
-        memories = [self._create(self._part / entry.name, entry.shape[0]) for entry in manifest.tensors]
+        files = [(self._part / _local_name(entry.name), entry.shape[0]) for entry in manifest.tensors]
+        memories = [self._create(*file) for file in files]
         tensors = [msgspec.structs.replace(entry, name=f"f{entry.block}") for entry in manifest.tensors]
         tree = {entry.name: ["T", entry.block] for entry in tensors}
         bare = msgspec.structs.replace(manifest, tensors=tensors, tree=tree)

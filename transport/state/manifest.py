@@ -20,17 +20,19 @@ from typing import Any, Final
 import msgspec
 import xxhash
 
-from transport.errors import MalformedState, StateMismatch
+from transport.errors import MalformedState, StateMismatch, UnsupportedState
 from transport.state.boxes import Box, cover
 from transport.state.dtypes import ITEMSIZES
 from transport.state.tensors import DistSpec, contiguous_stride, num_elements_spanned
-from transport.state.tree import LEAF_TAGS
+from transport.state.tree import LEAF_TAGS, children, join_path
 
 FORMAT: Final = 1
 ALGORITHM: Final = "xxh3_128"
 HASH_BYTES: Final = 16
 DEFAULT_CHUNK: Final = 8 << 20
-MAX_MANIFEST: Final = 64 << 20
+MAX_MANIFEST: Final = 256 << 20
+_MOST_SEARCHED: Final = 1000
+"""A container with more items counts as one value when the largest is sought."""
 MAX_TENSORS: Final = 1 << 20
 MAX_DIMS: Final = 64
 MAX_CHUNKS: Final = 1 << 22
@@ -255,6 +257,27 @@ def describe_bytes(version: str, chunk: int, sizes: Mapping[str, int]) -> Manife
 def dump(manifest: Manifest) -> bytes:
     """Return a manifest as JSON."""
     return msgspec.json.encode(manifest)
+
+
+def check_sendable(manifest: Manifest) -> None:
+    """Raise `UnsupportedState` with the largest value's path if a client would refuse the manifest's size."""
+
+    def size(node: object) -> int:
+        return len(msgspec.json.encode(node))
+
+    node, path = manifest.tree, ""
+    if (total := size(node)) <= MAX_MANIFEST:
+        return
+    while len(items := children(node)) in range(1, _MOST_SEARCHED):
+        key = max(items, key=lambda key: size(items[key]))
+        if size(items[key]) < total / 4 and path:
+            break
+        node, path = items[key], join_path(path, key)
+    raise UnsupportedState(
+        path,
+        f"the state has {total >> 20} MiB of plain values, such as texts and lists, but only "
+        f"{MAX_MANIFEST >> 20} MiB can be sent. Keep this value in a file, a tensor or bytes",
+    )
 
 
 def parse(raw: bytes | bytearray | memoryview) -> Manifest:

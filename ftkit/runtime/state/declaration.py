@@ -11,9 +11,11 @@ import dataclasses
 import datetime
 import enum
 import inspect
+import math
 import numbers
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from types import SimpleNamespace
 from uuid import UUID
@@ -28,6 +30,8 @@ from ftkit.errors import ConfigError
 
 _MOST_KEYS = 2000
 """The limit for the number of keys, which keeps a replica's entry below the size that etcd accepts."""
+_LONGEST = 1 << 22
+"""The limit for the characters or items of one value, each of which is searched for secrets."""
 _SHORT = 5
 """The length up to which no hash could protect a value, so that `key_dim=64` need not wait for a slow one."""
 _PRINTED = (bytes, range, Decimal, UUID, torch.dtype, torch.device, np.dtype, numbers.Complex)
@@ -63,7 +67,8 @@ def declare(config: object, exclude_keys: Iterable[str]) -> Declaration | None:
             f"config has {len(found)} keys, but the limit is {_MOST_KEYS}; name its largest parts in "
             "config_exclude_keys, or replace them with a hash"
         )
-    hashes = {key: _hash(key, values) for key, values in sorted(found.items())}
+    with ThreadPoolExecutor() as pool:  # Each special token of a tokenizer gets a slow hash.
+        hashes = dict(pool.map(lambda key: (key, _hash(key, found[key])), sorted(found)))
     return Declaration(hashes, excluded, tuple(sorted(attributes)))
 
 
@@ -97,6 +102,7 @@ def _leaves(
         attributes += [name] * isinstance(key, _Attribute)
         try:
             value = entries.get(key, "???")  # Hydra gives the default for a key that still lacks its value.
+            _check_length(value)
             inner = dict[object, object](enumerate(_items(value))) if _has_keys(value) else _as_mapping(value)
             if inner:
                 yield from _leaves(inner, f"{name}.", excluded, attributes)
@@ -111,6 +117,12 @@ def _leaves(
             raise ConfigError(f"the key {name} of config cannot be compared: {why}. {_LEAVE_OUT}") from None
 
 
+def _check_length(value: object) -> None:
+    length = len(value) if isinstance(value, Sequence | Set) and not isinstance(value, range) else 0
+    if max(length, math.prod(value.shape) if isinstance(value, np.ndarray | torch.Tensor) else 0) > _LONGEST:
+        raise _Incomparable(f"it has more than {_LONGEST:,} characters or items")
+
+
 def _items(value: object) -> list[object]:
     """Return the items of a list or a tuple, and none for any other value."""
     return [*value] if isinstance(value, Sequence) and not isinstance(value, str | bytes | range) else []
@@ -123,6 +135,7 @@ def _has_keys(value: object) -> bool:
 
 def _plain(value: object) -> object:
     """Return a value whose `repr` is complete, and is the same in each process."""
+    _check_length(value)
     if isinstance(value, enum.Enum):
         return _plain(value.value) if isinstance(value, str | int) else value.name
     if isinstance(value, np.ndarray | np.generic | torch.Tensor):

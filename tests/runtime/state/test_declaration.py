@@ -213,3 +213,11 @@ def test_a_process_that_trains_alone_resumes_only_its_own_declaration(job, tmp_p
     assert [train({"data": "books"}, steps) for steps in (2, 3)] == [[0, 1], [2]]
     with pytest.raises(CheckpointDirInUse, match="in the key data"):
         train({"data": "code"}, 4)
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: "x" * 10**7, lambda: [["x" * 10**7]], lambda: torch.zeros(1).expand(10**10)]
+)
+def test_a_huge_value_is_refused_by_its_key_without_being_read(make):
+    with pytest.raises(ConfigError, match=r"the key data\.text .* more than 4,194,304"):
+        declare({"data": {"text": make()}}, ())
