@@ -967,6 +967,7 @@ def _follow_loops(engine: Engine) -> Loops:
         engine.survivors,
     )
     engine.step.quorums.features.add(loops, after=engine.meter)
+    engine.meter.reach = lambda: loops.reach()
     return loops
 
 

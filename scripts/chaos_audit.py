@@ -218,7 +218,8 @@ def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
     last_start = {life.replica: life.since + offset_s for life in history.lives}
     drained = [entry for entry in report["departures"] if entry["time"] < last_start[entry["replica"]]]
     recoveries = [(e.replica, e.time) for e in read(Storage(directory))[0] if e.kind == "back"]
-    wrong = compare(faults, [*report["faults"], *drained], offset_s, recoveries)
+    reported = [one for fault in report["faults"] for one in (*fault["parts"], fault)]
+    wrong = compare(faults, [*reported, *drained], offset_s, recoveries)
     lost, theirs = report["goodput"]["lost_s"] if report["goodput"] else {}, lost_s(history)
     if not agrees(lost, theirs):
         wrong.append(f"the lost time differs from the journals' by more than {TOLERANCE:.0%}")

@@ -1,15 +1,14 @@
 """Show a live view of a job in a browser, or in the terminal with --terminal.
 
-The view shows the members and their states, steps and timings, the current quorum (the agreed set of replica
-groups that train together) and why it was formed or is missing, and recent events. The dashboard only reads
-etcd, through a single watch, so any number of browsers can connect.
+The view shows the job's progress and goodput, the replicas with their states and timings, the faults and the
+recent events. The dashboard only reads etcd, through a single watch, so any number of browsers can connect.
 
 There is no password, and by default only this machine can connect. For remote access, forward the port
 instead of listening on all addresses: ssh -L 8275:127.0.0.1:8275 HOST
 
-The page calls a job stalled after 5 seconds or 5 typical steps without a commit, and at the latest after the
-job's timeout, for which `ftkit status` always waits. The table keeps 50 lost replicas until they return. Only
-ftkit's launchers notice a script that fails after shutdown().
+A job is stalled after 5 seconds or 5 typical steps without a commit, and at the latest after its timeout. The
+table keeps 50 lost replicas until they return. Only ftkit's launchers notice a script that fails after
+shutdown().
 """
 
 from __future__ import annotations

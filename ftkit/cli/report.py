@@ -4,8 +4,9 @@ The job keeps a log of its events in its checkpoint directory, and the command n
 DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. The job may still be running.
 
 One fault is one row. In a job of one replica group, its cost includes the restart and the repeated steps.
-If several groups fail together, a further row `total loss` has that cost. A rank that hangs looks like the
-ranks that wait for it, so the host of a hang is usually unknown if the group has several.
+If all groups fail together, they share one row `total loss`, and the JSON lists their faults in its `parts`.
+A rank that hangs looks like the ranks that wait for it, so the host of a hang is usually unknown if the group
+has several.
 
 Faults that occur together share their cost. Brief suspensions, and stalls below the job's timeout, can go
 unnamed. The job keeps the newest 18 MB of its events in DIR/events, and the newest 2 MB in etcd, where the

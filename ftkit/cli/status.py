@@ -25,7 +25,7 @@ DiLoCo with fragment_sync_delay=None, where no group waits.
 
 With --json, `state` is training, stalled, forming (a quorum is about to form), waiting or empty (no group
 runs). For an empty job, `ending` holds the verdict, as in `ftkit jobs`. `step_time` is the time of the latest
-reported step, and `local` is true for DiLoCo and LocalSGD.
+reported step, `left_s` the expected time until the end, and `local` is true for DiLoCo and LocalSGD.
 """
 
 from __future__ import annotations
@@ -33,8 +33,6 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from contextlib import suppress
-from itertools import islice
 
 import msgspec
 
@@ -44,9 +42,9 @@ from ftkit.dashboard.account import account
 from ftkit.dashboard.job import read
 from ftkit.dashboard.status import Dater, report
 from ftkit.dashboard.text import render
-from ftkit.errors import ConfigError, EtcdAuthError, EtcdUnavailable
+from ftkit.errors import ConfigError, EtcdUnavailable
 from ftkit.etcd.folder import EtcdFolder
-from ftkit.etcd.jobs import job_names
+from ftkit.etcd.jobs import other_jobs
 from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.space import WATCH_S, SpaceGauge
 from ftkit.telemetry import event_log
@@ -58,9 +56,6 @@ examples:
   ftkit status --watch                 refresh every 2 s, until Ctrl-C
   ftkit status --json | jq .state      training, stalled, forming, waiting or empty
 """
-_NUM_FAULTS = 5
-_FEW = 10
-"""The maximum number of other jobs to list when the requested job does not exist."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -82,11 +77,9 @@ def run(args: argparse.Namespace) -> int:
     def once() -> str:
         job = read(etcd, settings.job)
         if job.config is None:
-            with suppress(EtcdAuthError):  # The user may have access to only one job.
-                job.others = [name for name in islice(job_names(etcd), _FEW) if name != settings.job]
+            job.others = other_jobs(etcd, settings.job)
         space = gauge.read()
         events, _ = event_log.read(EtcdFolder(etcd, JobKeys(settings.job)))
-        faults = account(in_order(events)).faults[-_NUM_FAULTS:]
         found = report(
             job,
             settings.policy(),
@@ -94,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
             wall=time.time(),
             dater=dater,
             space=space,
-            faults=faults,
+            told=account(in_order(events)),
         )
         return msgspec.json.encode(found).decode() if args.json else render(found)
 

@@ -27,6 +27,8 @@ from ftkit.telemetry.event_log import Event
 
 ENDS = ("exit", "left", "ended", "finished", "verdict")
 """The kinds of events that end a replica's start."""
+NUM_FAULTS = 30
+"""How many of the newest faults a live view lists."""
 _TROUBLES = ("frozen", "hang", "sick", "keeper", "lease", "etcd", "wipe")
 _OUTCOMES = {"hang": (Kind.HANG,), "frozen": (Kind.HANG,), "sick": (Kind.SICK, Kind.GAVE_UP)}
 """The exits to which each trouble leads."""
@@ -37,6 +39,7 @@ _EXCEPTIONS = {
 """The remark on each further kind of failure that is listed as an `exception`."""
 _STUCK = ("frozen", "hang")
 """The troubles that also explain why a replica never returns."""
+_MOST_NAMED = 4
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
 _NO_STATUS = re.compile(r"^((?:rank \d+: )?)ended$")
@@ -81,6 +84,18 @@ class FaultEntry(msgspec.Struct, kw_only=True, gc=False):
     """Whether the job has lost its live state, so that `cost_s` includes a restart."""
     cost_s: float = 0.0
     """The time that the job lost. Faults between the same two reports of the goodput share their cost."""
+    parts: list[FaultEntry] = []
+    """For a `total loss`, the faults of the replicas that have failed together."""
+
+    @property
+    def has_ended_replica(self) -> bool:
+        """Whether the replica has exited or vanished in this fault."""
+        return self.exited or self.kind == "lost"
+
+
+def with_parts(faults: Sequence[FaultEntry]) -> list[FaultEntry]:
+    """Return the faults, and before each total loss the faults of its replicas."""
+    return [one for fault in faults for one in (*fault.parts, fault)]
 
 
 class HostFaults(msgspec.Struct, frozen=True):
@@ -129,9 +144,10 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
         story.read(event)
     story.add_health_checks()
     story.merge_hung_departures()
+    story.merge_total_losses()
     found = sorted(story.faults, key=lambda fault: fault.time)
     costs = defaultdict[str, list[float]](list)
-    for fault in found:
+    for fault in with_parts(found):
         fault.cost_s = round(max(0.0, fault.cost_s), 3)
         fault.remarks[:0] = _remarks(fault)
         if fault.host and fault.kind != "left":
@@ -211,6 +227,11 @@ class _Story:
         self._shared: dict[str, FaultEntry] = {}
         """The last fault of each kind that may hit several replicas."""
         self._is_etcd_down = False
+        self._losses: list[tuple[FaultEntry, list[tuple[str, str]]]] = []
+        """Each total loss of several replicas, with the members of its last quorum."""
+        self._resumes: list[tuple[FaultEntry, str]] = []
+        self._unresumed: tuple[FaultEntry, bool] | None = None
+        """The total loss until the job has a state again, and whether an exit has recorded its step."""
 
     @cached_property
     def _last_quorum_at(self) -> dict[tuple[str, str], float]:
@@ -261,6 +282,23 @@ class _Story:
                 self.faults.remove(departure)
                 fault.cost_s += departure.cost_s
                 fault.remarks.append("it was asked to leave, but did not exit")
+
+    def merge_total_losses(self) -> None:
+        """Make the faults of the replicas that were lost together parts of their total loss."""
+        merged: set[int] = set()
+        for loss, remark in self._resumes:
+            loss.remarks.append(remark)
+        for loss, members in self._losses:
+            own = [fault for who in members if (fault := self._failures.get(who) or self._open.get(who))]
+            loss.parts = [fault for fault in own if fault.has_ended_replica]
+            merged |= set(map(id, loss.parts))
+            loss.cost_s += sum(fault.cost_s for fault in loss.parts)
+            loss.error = next((fault.error for fault in loss.parts if fault.error), "")
+            for cause in dict.fromkeys(fault.cause for fault in loss.parts):
+                names = [fault.replica for fault in loss.parts if fault.cause == cause]
+                more = f" and {len(names) - _MOST_NAMED} more" if names[_MOST_NAMED:] else ""
+                loss.remarks.append(f"{', '.join(names[:_MOST_NAMED])}{more}: {cause}")
+        self.faults = [fault for fault in self.faults if id(fault) not in merged]
 
     def add_health_checks(self) -> None:
         """Add each failed health check to the fault that it has confirmed, or as a fault without a cost."""
@@ -403,6 +441,8 @@ class _Story:
                 self._miss(who, quorum, noticed_at)
         for who in quorum.members.items():
             self._absences.pop(who, None)
+        if quorum.step is not None:
+            self._resume(quorum.step)
         if is_start:
             self._start(quorum, before)
         elif quorum.error and quorum.members == before.members and self._has_trained:
@@ -465,7 +505,7 @@ class _Story:
             cause = None if self._finished else "failures" if failed else "quorum"
             self.costs.downtime.append(cause)
             if cause == "failures":
-                self._lose_all(quorum, self._failures.get(failed[0]) or self._open.get(failed[0]))
+                self._lose_all(quorum, failed)
         self._finished = self._non_finite_at = None
         self._has_trained = False
 
@@ -473,15 +513,30 @@ class _Story:
         """Return whether a replica had vanished or was still in trouble when `quorum` formed."""
         return who not in self.ends or (who in self._open and self.ends[who] > quorum.time)
 
-    def _lose_all(self, quorum: Event, fault: FaultEntry | None) -> None:
-        """Record a total loss. In a job of one group, it is part of that group's `fault`."""
+    def _lose_all(self, quorum: Event, failed: list[tuple[str, str]]) -> None:
+        """Record a total loss. In a job of one group, it is part of that group's fault."""
+        fault = self._failures.get(failed[0]) or self._open.get(failed[0])
+        steps = [step for who in failed if who in self._failures and (step := self._failures[who].step)]
         if fault is None or self._most_members > 1:
             text = "no replica with the state was left"
             text += ", and etcd had no record of the job" if quorum.quorum == 1 else ""
-            fault = self._add(Event(time=self._alive_at, kind="", step=self.step, text=text), "total loss")
+            step = max([*steps, self.step or 0])
+            fault = self._add(Event(time=self._alive_at, kind="", step=step, text=text), "total loss")
+            self._losses.append((fault, failed))
         elif fault not in self.costs.new:  # The group's last totals have followed the fault's first sign.
             self.costs.new.append(fault)
         fault.total_loss = True
+        self._unresumed = fault, bool(steps)
+
+    def _resume(self, step: int) -> None:
+        """Say how many steps the last total loss has cost, now that the job has a state at `step`."""
+        if self._unresumed is None:
+            return
+        (fault, is_exact), self._unresumed = self._unresumed, None
+        fault.step = max(fault.step or 0, step)
+        remark = f"the job resumed from step {step}, and repeated {fault.step - step} steps"
+        unsure = f"the job may have been further, and resumed from step {step}"
+        self._resumes.append((fault, remark if is_exact else unsure))
 
 
 class _Costs:

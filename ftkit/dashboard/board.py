@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.model import Policy, Quorum
 from ftkit.dashboard.chart import Chart
 from ftkit.dashboard.health import TRAINING, FormerMembers, ProgressWatch, expected_replicas, is_lost, judge
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.status import Dater, MemberStatus, Report, Summary, remark, report
 from ftkit.dashboard.text import clip, state_label
-from ftkit.dashboard.timeline import NUM_SPANS, JobTimeline, Moment, QuorumSpan
+from ftkit.dashboard.timeline import NUM_SPANS, JobTimeline, Moment, QuorumSpan, is_trouble
 from ftkit.etcd.keys import JobKeys
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ class BoardView(Summary, frozen=True, kw_only=True):
     expected_replicas: int
     num_lost: int
     num_stragglers: int
+    has_ended: bool
+    """Whether all replicas have exited. An etcd that was started for the job then stops too."""
     progress_time: float | None
     """The time at which the dashboard last saw the job's step number change or first appear."""
     counts: dict[str, int]
@@ -67,6 +70,8 @@ class BoardView(Summary, frozen=True, kw_only=True):
     spans: tuple[QuorumSpan, ...]
     moments: tuple[Moment, ...]
     """The recent events, oldest first."""
+    counters: Totals | None = None
+    """The seconds of `goodput` for Prometheus. They stand still where a resume has lowered those."""
     chart: Chart = Chart()
     etcd_error: str = ""
     etcd_bytes: int | None = None
@@ -90,11 +95,14 @@ class Board:
 
         The range excludes the history of past quorums, because that history can be large.
         """
+        self.others: list[str] = []
+        """The names of some other jobs in etcd, if this job does not exist."""
         self._policy = policy
         self._dater = Dater()
         self._former = FormerMembers()
         self._pace = ProgressWatch()
-        self._moments: deque[Moment] = deque(maxlen=NUM_MOMENTS)
+        self._counters = Totals()
+        self._moments: list[Moment] = []
         self._rates: deque[tuple[float, float]] = deque(maxlen=NUM_RATES)
         self._member_rates: dict[str, deque[tuple[float, float]]] = {}
 
@@ -136,8 +144,9 @@ class Board:
     def view(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> BoardView:
         """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
+        job.others = self.others
         status = report(
-            job, self._policy, now=now, wall=wall, dater=self._dater, space=space, faults=self.timeline.faults
+            job, self._policy, now=now, wall=wall, dater=self._dater, space=space, told=self.timeline.told
         )
         self._pace.update(status)
         self._sample(status, wall)
@@ -148,7 +157,6 @@ class Board:
         expected = expected_replicas(job, spans, num_training, num_lost)
         health, problem = judge(
             status,
-            idle_s=self._pace.idle_s,
             num_training=num_training,
             expected=expected,
             etcd_error=etcd_error,
@@ -162,19 +170,30 @@ class Board:
             expected_replicas=expected,
             num_lost=num_lost,
             num_stragglers=sum(member.straggler is not None for member in members),
+            has_ended=bool(status.ending and status.epoch),
             progress_time=self._pace.moved_at,
             counts=dict(Counter(member.state for member in members)),
             rows=tuple(map(self._row, shown[:NUM_MEMBERS])),
             num_hidden=max(0, len(members) - NUM_MEMBERS),
             rates=tuple(self._rates),
             spans=self.timeline.history(),
+            counters=self._count(status.goodput),
             chart=self.timeline.chart,
             moments=tuple(self._moments),
             etcd_error=clip(etcd_error),
             etcd_bytes=None if space is None else space.size or None,
             etcd_quota_bytes=None if space is None else space.quota,
-            warnings=status.warnings,
+            warnings=() if etcd_error and status.ending else status.warnings,
         )
+
+    def _count(self, goodput: Goodput | None) -> Totals | None:
+        """Return counters that fall only if the job has begun anew, because a fall reads as a reset."""
+        if goodput is None:
+            return None
+        totals = Totals(productive_s=goodput.productive_s, lost_s=goodput.lost_s, replaces=-1.0)
+        is_new = totals.productive_s < self._counters.productive_s / 2
+        self._counters = totals if is_new else totals.after(self._counters)
+        return self._counters
 
     def _tell(self, moments: Sequence[Moment], wall: float) -> None:
         """Add events, and drop the earlier versions of the faults that the account has revised."""
@@ -183,10 +202,16 @@ class Board:
         revised = {moment.id for moment in moments} - {""}
         troubles = self.timeline.troubles()
         for known in list(self._moments):
-            if known.id in revised or (known.event == "fault" and (known.time, known.text) not in troubles):
+            if known.id in revised or (is_trouble(known) and (known.time, known.text) not in troubles):
                 self._moments.remove(known)
-        for moment in moments:
-            self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
+        for moment in moments[-NUM_MOMENTS:]:
+            shown = msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text))
+            at = len(self._moments)
+            while shown.logged and at and (self._moments[at - 1].time or 0.0) > (shown.time or 0.0):
+                at -= 1
+            if not shown.logged or shown not in self._moments:  # A new etcd receives the old events again.
+                self._moments.insert(at, shown)
+        del self._moments[:-NUM_MOMENTS]
 
     def _sample(self, status: Report, wall: float) -> None:
         """Record the steps per second of each member, and of the job as a whole."""

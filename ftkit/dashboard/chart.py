@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from ftkit.dashboard.account import ENDS, Account
+from ftkit.dashboard.account import ENDS, Account, with_parts
 from ftkit.telemetry.event_log import Event
 
 NUM_HOSTS = 40
@@ -36,7 +36,7 @@ def chart(events: Sequence[Event], told: Account, most: int) -> Chart:
     """Return the timeline of at most the last `most` faults. `told` is the account of `events`."""
     since = told.faults[-most - 1].time if len(told.faults) > most else 0.0
     stays = sorted((stay for stay in _stays(events, told) if stay.end > since), key=lambda stay: -stay.end)
-    failed = [fault.host for fault in reversed(told.faults[-most:]) if fault.host]
+    failed = [fault.host for fault in reversed(with_parts(told.faults[-most:])) if fault.host]
     hosts = list(dict.fromkeys([*failed, *(stay.host for stay in stays)]))
     shown = sorted(hosts[:NUM_HOSTS])
     stays = [stay for stay in stays if stay.host in shown]
@@ -47,7 +47,7 @@ def chart(events: Sequence[Event], told: Account, most: int) -> Chart:
 
 def _stays(events: Sequence[Event], told: Account) -> Iterator[Stay]:
     ends = {(e.replica, e.incarnation): e.time for e in reversed(events) if e.kind in ENDS}
-    ends |= {(f.replica, f.incarnation): f.time for f in told.faults if f.exited or f.kind == "lost"}
+    ends |= {(f.replica, f.incarnation): f.time for f in with_parts(told.faults) if f.has_ended_replica}
     quorums = [event for event in events if event.kind == "quorum"]
     hosts = {(name, q.members.get(name)): [host] for q in quorums for name, host in q.hosts.items()}
     hosts |= {(e.replica, e.incarnation): e.nodes for e in events if e.nodes}

@@ -10,12 +10,14 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from ftkit.core.model import Policy
 from ftkit.dashboard.board import Board, BoardView
 from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.client import KV, Etcd
+from ftkit.etcd.jobs import other_jobs
 from ftkit.etcd.space import WATCH_S, Space, read_space
 from ftkit.etcd.watch import Watch, WatchEvent
 from transport.closing import Closing
@@ -64,9 +66,14 @@ class JobFeed(Closing):
         self._closed.set()
         self._watch.close(wait=False)
 
+    @property
+    def why_unread(self) -> str:
+        """Why `view` has no data."""
+        return str(self._trouble[1]) if self._trouble else "the job has not been read from etcd yet"
+
     def view(self) -> BoardView | None:
         """Return the data to display, or None if the job has not been read from etcd yet."""
-        if not self._was_read.wait(FIRST_S):
+        if not self._was_read.wait(0.0 if self._trouble else FIRST_S):
             return None
         with self._lock:
             now = time.monotonic()
@@ -83,13 +90,16 @@ class JobFeed(Closing):
             return self._latest
 
     def _measure_etcd(self) -> None:
-        """Periodically read etcd's size and alarms. A read takes a long time while etcd is down."""
+        """Periodically read etcd's size, alarms and other jobs. A read takes long while etcd is down."""
         with Etcd(self._etcd.settings) as etcd:  # A failed request must not replace the watch's connection.
             while not self._closed.is_set():
                 space = read_space(etcd)
                 self._space = (
                     replace(self._space, alarms=space.alarms) if self._space and not space.size else space
                 )
+                if not self._board.timeline.known:
+                    with suppress(EtcdError):  # The watch reports an outage.
+                        self._board.others = other_jobs(etcd, self.job)
                 self._closed.wait(WATCH_S)
 
     # -- the watch's thread ------------------------------------------------------------------------

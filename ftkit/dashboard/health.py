@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
 
 import msgspec
 
-from ftkit.core.durations import duration
 from ftkit.core.exits import Kind
 from ftkit.core.model import Departed
 from ftkit.dashboard.job import JobView
@@ -19,12 +17,6 @@ NUM_FORMER = 50
 """The maximum number of replicas that the dashboard still lists after they have stopped running."""
 RECENT_S = 3600.0
 """When a dashboard starts, it looks this many seconds into the past for replicas that have failed."""
-IDLE_S = 5.0
-IDLE_STEPS = 5
-"""How long a job must go without completing a step to count as stalled.
-
-The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
-"""
 
 HEALTHS = (
     "healthy",
@@ -50,7 +42,7 @@ class FormerMembers:
 
     def __init__(self) -> None:
         self._last: dict[str, MemberStatus] = {}
-        """Maps each replica in the previous status report to its last status while it was alive."""
+        """Maps each replica in the previous status report to its status, with its last known host."""
         self._former: dict[str, MemberStatus] = {}
         self._departed: dict[str, Departed] = {}
         self._is_first = True
@@ -67,8 +59,12 @@ class FormerMembers:
         self._is_first = False
         absent = [name for name in names if name not in listed][-NUM_FORMER:]
         self._former = {name: self._describe(name, job) for name in absent}
-        self._last = {m.replica_id: m if m.live else self._last.get(m.replica_id, m) for m in status.members}
+        self._last = {m.replica_id: self._with_host(m) for m in status.members}
         return [*status.members, *self._former.values()]
+
+    def _with_host(self, member: MemberStatus) -> MemberStatus:
+        last = self._last.get(member.replica_id, member)
+        return member if member.live else msgspec.structs.replace(member, host=last.host)
 
     def _describe(self, name: str, job: JobView) -> MemberStatus:
         last = self._former.get(name) or self._last.get(name) or MemberStatus(replica_id=name, state="gone")
@@ -86,7 +82,11 @@ class FormerMembers:
                 note=note,
                 has_left=gone.cause.kind is Kind.LEFT,
             )
-        return self._former.get(name) or msgspec.structs.replace(row, note="gone: its lease has expired")
+        # A relaunch may bring a new etcd, which does not know how the replica has exited.
+        note = last.note if last.note.startswith("gone: ") else "gone: its lease has expired"
+        return msgspec.structs.replace(
+            row, step=None if last.live else last.step, note=note, has_left=last.has_left
+        )
 
 
 def is_lost(member: MemberStatus) -> bool:
@@ -108,26 +108,12 @@ def expected_replicas(job: JobView, spans: Sequence[QuorumSpan], num_training: i
 
 
 class ProgressWatch:
-    """A tracker of when a job last made progress.
-
-    It lets the dashboard show that training is stuck long before the job's `timeout` expires.
-    """
+    """A tracker of when a job last made progress."""
 
     def __init__(self) -> None:
         self.moved_at: float | None = None
         """The Unix time at which the dashboard last saw progress, or first saw the job train."""
-        self.idle_s = 0.0
-        """For how many seconds the replicas have been stuck at the same step.
-
-        The value stays 0 until the pause is unusually long; see `IDLE_S`.
-        """
         self._position: tuple[int, int] | None = None
-        self._reported_at = 0.0
-        self._rates: deque[float] = deque([0.0], maxlen=3)
-        """The steps per second in the last three status reports that showed progress.
-
-        Several values are kept, because a stall may already have lowered the newest one.
-        """
 
     def update(self, status: Report) -> None:
         """Update the time of the job's last progress from a new status report."""
@@ -139,27 +125,19 @@ class ProgressWatch:
         # A lower step is no progress. The step falls when the job resumes from a checkpoint.
         if last is None or position[0] > last[0] or position[1] > last[1]:
             self.moved_at = status.time
-            self._reported_at = 0.0
-            self._rates.append(status.steps_per_s or 0.0)
-        self._reported_at = self._reported_at or status.step_time or 0.0
-        idle_s = (status.step_time or 0.0) - self._reported_at
-        is_unusual = idle_s >= IDLE_S and idle_s * max(self._rates) >= IDLE_STEPS
-        self.idle_s = idle_s if is_unusual else 0.0
 
 
-def judge(
-    status: Report, *, idle_s: float, num_training: int, expected: int, etcd_error: str = ""
-) -> tuple[str, str]:
+def judge(status: Report, *, num_training: int, expected: int, etcd_error: str = "") -> tuple[str, str]:
     """Return the job's health (one of `HEALTHS`) and the reason, which is empty for a healthy job."""
     checkpoint = status.checkpoint or CheckpointSummary()
     if status.ending and status.epoch:
         return status.ending, status.reason
+    if status.state == "empty" and not status.ending:  # The job's name may be mistyped.
+        return "unknown", status.reason
     if status.state != "training":
         return "stalled" if status.state == "stalled" else "waiting", status.reason
     if status.alarm:
         return "at-risk", status.reason
-    if idle_s:
-        return "stalled", f"no step has been committed for at least {duration(idle_s)}"
     if checkpoint.non_finite:
         return "non-finite", "the newest checkpoint has NaN or infinite values; restart the job to go back"
     if num_training < expected:

@@ -95,12 +95,12 @@ def _job(board: BoardView) -> list[_Definition]:
 
 
 def _goodput(board: BoardView) -> list[_Definition]:
-    if (goodput := board.goodput) is None:
+    if (goodput := board.goodput) is None or (counters := board.counters) is None:
         return []
     return [
         _one("goodput_ratio", "The share of the time spent on committed steps.", goodput.ratio),
-        _one("productive_seconds_total", "The time spent on committed steps.", goodput.productive_s),
-        _by("lost_seconds_total", "The time that was lost, by cause.", "cause", goodput.lost_s),
+        _one("productive_seconds_total", "The time spent on committed steps.", counters.productive_s),
+        _by("lost_seconds_total", "The time that was lost, by cause.", "cause", counters.lost_s),
     ]
 
 

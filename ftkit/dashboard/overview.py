@@ -5,16 +5,17 @@ Only a few etcd keys are read, so the number of requests stays small even for a 
 
 from __future__ import annotations
 
+import time
 from typing import TypeVar
 
 import msgspec
 
 from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Abort, Departed, Finished, Quorum, Version
+from ftkit.core.model import Abort, Departed, Finished, JobConfig, Quorum, Version
 from ftkit.core.quorum import View
 from ftkit.dashboard.job import decode
-from ftkit.dashboard.status import lasting_reports
+from ftkit.dashboard.status import is_silent, lasting_reports
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.jobs import count_keys, signs_of_life
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats
@@ -69,10 +70,15 @@ def overview(etcd: Etcd, job: str) -> Overview:
             reports = lasting_reports(quorum, get(keys.spent, Totals), saved)
             if (gone := get(keys.departed_of(first.replica_id), Departed)) and gone.proves(first.incarnation):
                 reports.append((gone.version, 0.0))
+    latest = max((at for _, at in reports), default=0.0)
     if not any(live or count_keys(etcd, prefix) for prefix in signs_of_life(keys)):
         finished = get(keys.finished, Finished)
-        writer = exit_of_writer(View(quorum=quorum, departed={gone.replica_id: gone} if gone else {}))
-        state, _ = ending(finished, writer, non_finite=saved is not None and saved.non_finite)
+        view = View(quorum=quorum, departed={gone.replica_id: gone} if gone else {}, finished=finished)
+        state, _ = ending(finished, exit_of_writer(view), non_finite=saved is not None and saved.non_finite)
+        if is_silent(view, time.time() - latest, (get(keys.config, JobConfig) or JobConfig()).takeover_after):
+            state = "stalled"
+    elif stats is not None and not live:  # Its ranks are suspended, but its keeper runs.
+        state = "stalled"
     elif (
         quorum is None or live < len(quorum.members) or (get(keys.abort, Abort) or _NEVER).epoch >= quorum.id
     ):
@@ -80,12 +86,11 @@ def overview(etcd: Etcd, job: str) -> Overview:
     else:
         state = "stalled" if stats is not None and stats.stalled_s else "training"
     step = max(reports)[0].step if reports else None
-    time = max((at for _, at in reports), default=0.0)
     return Overview(
         job=job,
         state=state,
         replicas=live,
         quorum=None if quorum is None else quorum.id,
         step=step if finished is None else finished.version.step,
-        time=(time if finished is None else finished.time) or None,
+        time=(latest if finished is None else finished.time) or None,
     )

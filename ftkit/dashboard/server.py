@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Any
+from urllib.parse import parse_qs
 
 import msgspec
 
@@ -33,7 +34,6 @@ logger = logging.getLogger(__name__)
 REQUEST_S = 5.0
 """The seconds after which a client that sends nothing, or does not read the response, is disconnected."""
 MAX_THREADS = 100
-_NOT_READ = "the job has not been read from etcd yet"
 _PAGE = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -108,7 +108,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Answer a request."""
-        path = self.path.partition("?")[0]
+        path, _, query = self.path.partition("?")
+        job = self.server.feed.job
         refusal = self.server.guard.refusal(
             self.headers.get_all("Host", []), self.headers.get("Sec-Fetch-Site", ""), is_page=path == "/"
         )
@@ -119,6 +120,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         }
         if refusal is not None:
             self.send_error(HTTPStatus.FORBIDDEN, refusal)
+        elif set(parse_qs(query).get("job", ())) - {job}:
+            text = f"This dashboard shows the job {job}. For another, run `ftkit dashboard --job NAME`.\n"
+            self._send(text.encode(), "text/plain; charset=utf-8", HTTPStatus.NOT_FOUND)
         elif path in _PAGE:
             *names, kind = _PAGE[path]
             self._send(page_file(*names).encode(), f"{kind}; charset=utf-8")
@@ -144,7 +148,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _send_state(self) -> None:
         view = self.server.feed.view()
         if view is None:
-            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_READ)
+            body = msgspec.json.encode(
+                {"job": self.server.feed.job, "etcd_error": self.server.feed.why_unread}
+            )
+            self._send(body, "application/json", HTTPStatus.SERVICE_UNAVAILABLE)
         else:
             self._send(msgspec.json.encode({"at": time.time(), "board": view}), "application/json")
 
@@ -161,7 +168,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _send_health(self) -> None:
         """Answer with 200 if the dashboard can read etcd, even if the job is unhealthy."""
         view = self.server.feed.view()
-        body = {"etcd_error": _NOT_READ if view is None else view.etcd_error}
+        body = {"etcd_error": self.server.feed.why_unread if view is None else view.etcd_error}
         if view is not None:
             body |= {"job": view.job, "health": view.health, "problem": view.problem}
         status = HTTPStatus.SERVICE_UNAVAILABLE if body["etcd_error"] else HTTPStatus.OK

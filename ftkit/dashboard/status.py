@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ftkit.core.course import Course
 from ftkit.core.exits import Kind
 from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Goodput, Totals
@@ -29,7 +30,7 @@ from ftkit.core.plan_size import sized
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
-from ftkit.dashboard.account import FaultEntry
+from ftkit.dashboard.account import NUM_FAULTS, Account, FaultEntry, account, with_parts
 from ftkit.dashboard.job import JobView, describe_hosts
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
@@ -162,6 +163,11 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """How many nodes and spare hosts are alive, if the job may have spare hosts."""
     faults: Sequence[FaultEntry] = ()
     """The newest faults, as `ftkit report` lists them."""
+    num_faults: int = 0
+    course: Course | None = None
+    """Where the script's loop will end, if it has declared that."""
+    left_s: float | None = None
+    """The time until then at the current rate, or None if that is unknown."""
     membership_only: bool = False
     """Whether the members use `Membership`. Such a job has no steps, and is `training` in a quorum."""
 
@@ -248,9 +254,14 @@ def report(
     wall: float,
     dater: Dater | None = None,
     space: Space | None = None,
-    faults: Sequence[FaultEntry] = (),
+    told: Account | None = None,
 ) -> Report:
-    """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps."""
+    """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps.
+
+    The faults and the goodput come from `told`, the account of the job's event log, as in `ftkit report`.
+    """
+    told = told or account(())
+    faults = told.faults[-NUM_FAULTS:]
     if job.config is not None:  # Use the settings that the members agreed on, and local values for the rest.
         sizes = ("min_replicas", "max_replicas", "expected_replicas")
         agreed = (*sizes, "start_timeout", "outage_grace", "takeover_after")
@@ -263,14 +274,22 @@ def report(
         state = "waiting" if state == "forming" else state
         reason = f"{alarm}, so no quorum can form and the members' reports are old{reason and '; '}{reason}"
     end = ""
-    if state == "empty" and not reason:
+    version, reported_at = dater.newest(job)
+    silent_s = 0.0 if job.stats else wall - reported_at  # A suspended group's keeper still reports.
+    if state == "empty" and not reason and is_silent(view, silent_s, policy.takeover_after):
+        state = "stalled"
+        reason = "no replica answers, although the job has not ended; its hosts are frozen, cut off or lost"
+    elif state == "empty" and not reason:
         is_spoiled = job.checkpoint is not None and job.checkpoint.non_finite
         end, reason = ending(job.finished, exit_of_writer(view), non_finite=is_spoiled)
-    version, reported_at = dater.newest(job)
     step = None if version is None or job.membership_only else version.step
     members = _members(job, view, policy, step, wall)
     rate = _rate(state, members)
     members = tuple(m if m.steps_per_s is None else _with_rate(m, rate) for m in members)
+    course = next(
+        (s.course for m in members if m.step is not None and (s := job.stats.get(m.replica_id))), None
+    )
+    num_steps = course and course.num_steps
     quorum = job.quorum
     epoch_time = None if quorum is None else quorum.time or None
     return Report(
@@ -288,13 +307,16 @@ def report(
         steps_per_s=rate,
         local=any(member.inner_steps for member in members),
         members=members,
-        departed=tuple(_departure(gone, faults) for _, gone in sorted(job.departed.items())),
+        departed=tuple(_departure(gone, with_parts(faults)) for _, gone in sorted(job.departed.items())),
         requests=tuple(f"{c.what} {c.replica_id}" for _, c in sorted(job.control.items())),
         broken=tuple(job.broken),
-        goodput=_goodput(job, state, wall),
+        goodput=_goodput(job, told, state, wall),
         checkpoint=_checkpoint(job, members, wall),
         hosts=describe_hosts(job),
         faults=faults,
+        num_faults=len(told.faults),
+        course=course,
+        left_s=max(0, num_steps - (step or 0)) / rate if num_steps and rate else None,
         warnings=tuple(filter(None, (space.warning if space else "", _snapshot_failure(job), *_doubts(job)))),
         alarm=alarm,
         expected_replicas=max(
@@ -303,6 +325,15 @@ def report(
         ending=end,
         membership_only=job.membership_only,
     )
+
+
+def is_silent(view: View, silent_s: float, takeover_after: float) -> bool:
+    """Return whether a job without a live member may still return, because its writer has recorded no exit.
+
+    After `takeover_after`, new replicas would give its members up too.
+    """
+    has_ended = view.quorum is None or view.finished is not None or exit_of_writer(view) is not None
+    return silent_s < takeover_after and not has_ended
 
 
 def _departure(gone: Departed, faults: Sequence[FaultEntry]) -> str:
@@ -364,15 +395,23 @@ def _with_rate(member: MemberStatus, rate: float | None) -> MemberStatus:
     return msgspec.structs.replace(member, steps_per_s=0.0 if member.step is None else rate)
 
 
-def _goodput(job: JobView, state: str, wall: float) -> Goodput | None:
+def _goodput(job: JobView, told: Account, state: str, wall: float) -> Goodput | None:
     """Return the job's goodput: the fraction of its time that went into successful steps.
 
     If the job is waiting or stalled, the time since its last step counts as lost.
     """
-    if job.spent is None:
+    totals = job.spent
+    if (known := told.goodput) is not None:  # Unlike the job's own totals, the log covers earlier launches.
+        totals = Totals(
+            productive_s=known.productive_s,
+            lost_s=known.lost_s,
+            time=known.time,
+            trained_share=known.trained_share,
+        )
+    if totals is None:
         return None
-    is_idle = state in ("waiting", "stalled") and job.spent.end != "finished"
-    return job.spent.goodput(round(max(0.0, wall - job.spent.time), 3) if is_idle else 0.0)
+    is_idle = state in ("waiting", "stalled") and not (job.spent and job.spent.end == "finished")
+    return totals.goodput(round(max(0.0, wall - totals.time), 3) if is_idle else 0.0)
 
 
 def _state(job: JobView, view: View, policy: Policy, now: float) -> tuple[str, str]:
@@ -398,7 +437,7 @@ def _state(job: JobView, view: View, policy: Policy, now: float) -> tuple[str, s
 def _why_stalled(job: JobView, quorum: Quorum) -> str:
     """Return a message if training is stuck, or "" if it is not.
 
-    Training is stuck if no step was committed within the job's `timeout`.
+    The keepers decide that, with `StallClock`.
     """
     found = [(entry, job.stats.get(entry.replica_id)) for entry in quorum.members]
     known = [stats for entry, stats in found if stats is not None and stats.incarnation == entry.incarnation]
@@ -613,7 +652,7 @@ def _activity(
         note = "spare: takes the next place that is free"
     else:
         state = "waiting"
-        note = f"asks for quorum {ticket.epoch} with version {ticket.version}"
+        note = f"asks to join at step {ticket.version.step}"
     return state, f"asked to {' and '.join(asked)}" if asked else note
 
 

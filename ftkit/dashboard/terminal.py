@@ -51,12 +51,13 @@ def follow(feed: JobFeed) -> NoReturn:
 
 def screen(view: BoardView, wall: float, height: int) -> RenderableType:
     """Render one frame of the view that fits into `height` lines."""
+    etcd_error = "" if view.has_ended else view.etcd_error
     head = Text(headline(view, wall))
-    head.highlight_words([f": {view.state}"], _STATES["waiting" if view.etcd_error else view.health])
+    head.highlight_words([f": {view.state}"], _STATES["waiting" if etcd_error else view.health])
     rates = [rate for _, rate in view.rates]
     lines = (
         head,
-        Text(f"etcd: {view.etcd_error}", style="bold red") if view.etcd_error else None,
+        Text(f"etcd: {etcd_error}", style="bold red") if etcd_error else None,
         Text(view.problem, style="yellow"),
         *(Text(line, no_wrap=True) for line in progress(view, wall)),
         Text(view.hosts),

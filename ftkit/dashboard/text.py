@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from ftkit.core.course import Course
 from ftkit.core.durations import duration
 from ftkit.core.goodput import describe
 from ftkit.dashboard.account import FaultEntry
 from ftkit.dashboard.status import CheckpointSummary, MemberStatus, Report, Summary, remark
 from ftkit.telemetry.logs import plain
 
+_NUM_FAULTS = 5
 TEXT = 400
 """The maximum number of characters displayed per string. Some messages list thousands of members."""
 
@@ -77,12 +79,19 @@ def headline(summary: Summary, now: float) -> str:
         head += f", quorum {summary.epoch}{age}{why}"
     if summary.step is not None:
         head += f", {'round' if summary.local else 'step'} {summary.step}"
+        head += f" of {summary.course.num_steps}" if summary.course and summary.course.num_steps else ""
         head += "" if summary.step_time is None else f" ({ago(now, summary.step_time)})"
     return head
 
 
 def progress(summary: Summary, now: float) -> Iterator[str]:
-    """Yield a line each about the job's goodput and its newest checkpoint, if it has them."""
+    """Yield a line each about the job's end, its goodput and its newest checkpoint, if it has them."""
+    course = summary.course or Course()
+    of_epochs = f" of {course.num_epochs}" if course.num_epochs else ""
+    epoch = "" if course.epoch is None else f"epoch {course.epoch + 1}{of_epochs}"
+    left = "" if summary.left_s is None else f"about {duration(summary.left_s)} left"
+    if epoch or left:
+        yield ", ".join(filter(None, (epoch, left)))
     if summary.goodput is not None:
         yield describe(summary.goodput)
     if summary.checkpoint is not None:
@@ -103,10 +112,11 @@ def render(report: Report) -> str:
         lines.append(f"  {live} live, at least {report.min_replicas} must be in a quorum{meaning}")
         cells = columns(report.members, report.time, local=report.local)
         if report.membership_only:
-            cells = {name: cells[name] for name in ("rank", "replica", "address", "process", "note")}
+            cells = {name: cells[name] for name in ("index", "replica", "address", "process", "note")}
         lines += ["", *table([tuple(cells), *zip(*cells.values(), strict=True)])]
+    rest = f" (`ftkit report` lists all {report.num_faults})" if report.num_faults > _NUM_FAULTS else ""
     for title, items in (
-        ("newest faults", fault_table(report.faults)),
+        (f"newest faults{rest}", fault_table(report.faults[-_NUM_FAULTS:])),
         ("recently departed", report.departed),
         ("requests not yet acknowledged", report.requests),
         ("keys that cannot be read", report.broken),
@@ -155,7 +165,7 @@ def columns(members: Sequence[MemberStatus], now: float, *, local: bool) -> dict
     """Return the columns of the member table, without the columns that do not apply to this job."""
     rates = [m.inner_steps_per_s if local else m.steps_per_s for m in members]
     cells = {
-        "rank": [known(m.rank) for m in members],
+        "index": [known(m.rank) for m in members],
         "replica": [m.replica_id for m in members],
         "ranks": [str(m.num_ranks) for m in members],
         "round" if local else "step": [known(m.step) for m in members],

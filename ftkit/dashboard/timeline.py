@@ -18,7 +18,7 @@ import msgspec
 
 from ftkit.core.exits import Kind
 from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Ticket
-from ftkit.dashboard.account import Account, FaultEntry, account
+from ftkit.dashboard.account import NUM_FAULTS, Account, FaultEntry, account, with_parts
 from ftkit.dashboard.chart import Chart, chart
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.text import clip, count
@@ -28,7 +28,6 @@ from ftkit.telemetry.clock import in_order
 from ftkit.telemetry.event_log import ID_LENGTH, Event
 
 NUM_SPANS = 60
-NUM_FAULTS = 30
 _MOST_LOGGED = 20_000
 NUM_NAMES = 40
 """The maximum number of member names stored per quorum."""
@@ -58,6 +57,8 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the event belongs to a departure that is no failure, as at the end of training."""
     id: str = ""
     """A text that is equal for the reports of one quorum or exit in etcd's keys and in the event log."""
+    logged: bool = False
+    """Whether the event comes from the event log, which may receive old events late."""
 
     def stamped(self, now: float) -> Moment:
         """Return the event with a missing time set to `now`.
@@ -78,6 +79,11 @@ class QuorumSpan(msgspec.Struct, frozen=True, kw_only=True):
     num_members: int
     members: tuple[str, ...]
     reason: str
+
+
+def is_trouble(moment: Moment) -> bool:
+    """Return whether an event is a fault without an exit, which later events may explain otherwise."""
+    return moment.logged and moment.event in ("fault", "vanished")
 
 
 def _span(number: int, time: float, names: Sequence[str], reason: str) -> QuorumSpan:
@@ -104,7 +110,7 @@ def logged_moments(events: Sequence[Event], told: Account, most: int) -> list[Mo
         )
         for e in _quorums(events, most)
     ]
-    moments += map(_of_fault, (*told.faults[-most:], *told.departures[-most:]))
+    moments += map(_of_fault, (*with_parts(told.faults[-most:]), *told.departures[-most:]))
     moments += (
         Moment(event="note", text=f"{note.kind}: {note.text}", time=note.time)
         for note in (*told.skipped[-most:], *told.notes[-most:])
@@ -140,7 +146,7 @@ def _of_fault(fault: FaultEntry) -> Moment:
         time=fault.time,
         graceful=is_graceful,
         id=_exit_id(fault.replica, fault.incarnation, is_graceful=is_graceful)
-        if fault.exited or fault.kind == "lost"
+        if fault.has_ended_replica
         else "",
     )
 
@@ -166,8 +172,8 @@ class JobTimeline:
         self.complete = False
         """Whether all of the job's keys have been read at least once."""
         self.spans: deque[QuorumSpan] = deque(maxlen=NUM_SPANS)
-        self.faults: list[FaultEntry] = []
-        """The newest faults."""
+        self.told = account(())
+        """The account of the job's event log."""
         self.chart = Chart()
         self._job = job
         self._prefix = JobKeys(job).prefix
@@ -237,17 +243,20 @@ class JobTimeline:
         events = in_order(sorted(unique.values(), key=lambda event: event.time))
         told = account(events)
         before = self._logged
-        moments = logged_moments(events, told, _MOST_LOGGED)
+        moments = [
+            msgspec.structs.replace(m, logged=True) for m in logged_moments(events, told, _MOST_LOGGED)
+        ]
         self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}
         self._logged_ids, self._logged_spans = {m.id for m in moments}, logged_spans(events, NUM_SPANS)
-        self.faults, self.chart = told.faults[-NUM_FAULTS:], chart(events, told, NUM_FAULTS)
-        better = {_exit_id(f.replica, f.incarnation, is_graceful=False) for f in self.faults if self._adds(f)}
+        self.told, self.chart = told, chart(events, told, NUM_FAULTS)
+        newest = with_parts(told.faults[-NUM_FAULTS:])
+        better = {_exit_id(f.replica, f.incarnation, is_graceful=False) for f in newest if self._adds(f)}
         shown = set(self._live_ids) - better - {""}
         return [m for key, m in self._logged.items() if key not in before and m.id not in shown]
 
     def troubles(self) -> set[tuple[float | None, str]]:
-        """Return the time and the displayed text of each event `fault` that the account still holds."""
-        return {(m.time, clip(m.text)) for m in self._logged.values() if m.event == "fault"}
+        """Return the time and the displayed text of each trouble that the account still holds."""
+        return {(m.time, clip(m.text)) for m in self._logged.values() if is_trouble(m)}
 
     def _adds(self, fault: FaultEntry) -> bool:
         """Return whether the account has a traceback or another culprit than the key `departed` had."""

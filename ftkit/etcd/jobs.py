@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 
 from ftkit.errors import EtcdAuthError
 from ftkit.etcd.channel import rpc
@@ -20,6 +21,14 @@ def job_names(etcd: Etcd, start: str = ROOT, end: str = prefix_end(ROOT)) -> Ite
         if following <= start:  # The key is not UTF-8, so it sorts after the keys of all jobs.
             return
         start = following
+
+
+def other_jobs(etcd: Etcd, job: str) -> list[str]:
+    """Return the names of a few jobs besides `job`, for a user who may have mistyped that name."""
+    try:
+        return [name for name in islice(job_names(etcd), 10) if name != job]
+    except EtcdAuthError:  # The user may have access to only one job.
+        return []
 
 
 def readable_job_names(etcd: Etcd) -> tuple[list[str], bool]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ftkit.core.course import Course
 from ftkit.core.delta import Delta
 from ftkit.core.events import Section
 from ftkit.core.goodput import Totals
@@ -82,8 +83,10 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stalled_s: float = 0.0
     """How long this replica has gone without committing a step, in seconds.
 
-    The value stays 0 until that time exceeds the `timeout` setting.
+    The value stays 0 until that time is unusually long; see `StallClock`.
     """
+    course: Course | None = None
+    """Where the script's loop will end, if it has declared that."""
     hang: str = ""
     """If this replica was excluded from the job because it hangs, a description of the hang."""
     checkpoint_error: str = ""

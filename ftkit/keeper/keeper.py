@@ -572,7 +572,7 @@ class Keeper:
         lease = self._core.lease.id
         is_leaving = self._has_notice or bool(self._told_to_leave) or self._core.member.was_asked
         urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease, is_leaving)
-        stalled_s = self._stall.read(first, now)
+        stalled_s = self._stall.read(first, now, self._times.usual_s)
         hang = self._hangs.describe() if self._hangs.hangs else ""
         # A short section is not worth a write.
         section = first.section_name if now - first.since >= HEARTBEAT_S else ""

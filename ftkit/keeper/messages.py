@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from ftkit.config import Settings
+from ftkit.core.course import Course
 from ftkit.core.ending import PeerDuty
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.experiment import Experiment
@@ -185,6 +186,7 @@ class Timings(msgspec.Struct, frozen=True, tag="timings"):
     """The job's counters of productive and lost time, or None if the rank does not know them."""
     bad_gradients: int = 0
     """See `Stats.bad_gradients`."""
+    course: Course | None = None
 
 
 class Stored(msgspec.Struct, frozen=True, tag="stored"):

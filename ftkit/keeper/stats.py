@@ -6,6 +6,7 @@ important change. `ftkit status` and the dashboard display them. This module doe
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence, Set
 
@@ -30,6 +31,9 @@ ROUTINE_BURST = 8
 
 An example of a minor change is the start of a `Manager.section` block.
 """
+STALL_S = 5.0
+STALL_STEPS = 5
+"""A group is stalled if it has made no step for this many seconds, and for this many usual steps."""
 BEHIND_S = 2.0
 """The seconds that the other ranks of a group must wait for a rank before it is reported as lagging."""
 
@@ -81,6 +85,13 @@ class StepTimes:
         self.latest = timings
         self._before = self._before or timings
 
+    @property
+    def usual_s(self) -> float:
+        """The time of a recent step or round, which is infinite before the first."""
+        if rate := self._means.get("steps_per_s"):
+            return 1 / rate
+        return math.inf if self.latest is None else sum(self.latest.seconds) / self.latest.committed
+
     def add_to(self, stats: Stats, now: float) -> Stats:
         """Return a copy of `stats` with the step rate and the mean step times since the previous call.
 
@@ -102,7 +113,11 @@ class StepTimes:
         if means and steps <= 0:
             means["steps_per_s"] = min(means["steps_per_s"], 1 / max(now - latest.committed_at, 1e-6))
         return msgspec.structs.replace(
-            stats, straggler=latest.straggler, bad_gradients=latest.bad_gradients, **means
+            stats,
+            straggler=latest.straggler,
+            bad_gradients=latest.bad_gradients,
+            course=latest.course,
+            **means,
         )
 
 
@@ -152,7 +167,8 @@ def _place(progress: RankProgress) -> tuple[int, bool]:
 class StallClock:
     """A clock that measures how long a replica group has gone without completing a step.
 
-    With LocalSGD or DiLoCo, each local optimizer step also resets the clock.
+    With LocalSGD or DiLoCo, each local optimizer step also resets the clock. Every viewer takes its verdict
+    from this clock, because only the keeper knows the usual step of a job that is already stuck.
     """
 
     def __init__(self, limit_s: float) -> None:
@@ -160,13 +176,14 @@ class StallClock:
         self._steps: tuple[int, int] | None = None
         self._since = 0.0
 
-    def read(self, progress: RankProgress, now: float) -> float:
-        """Return the seconds since the last completed step, or 0 while that time is within the limit."""
+    def read(self, progress: RankProgress, now: float, usual_s: float) -> float:
+        """Return the seconds since the last step, or 0 while that time is usual and within the limit."""
         steps = (progress.committed, progress.inner_steps)
         if steps != self._steps:
             self._steps = steps
             self._since = now
-        return now - self._since if now - self._since > self._limit_s else 0.0
+        limit_s = min(self._limit_s, max(STALL_S, STALL_STEPS * usual_s))
+        return now - self._since if now - self._since > limit_s else 0.0
 
 
 class StatsSchedule:

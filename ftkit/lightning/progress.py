@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from ftkit.core.course import Reach
 from ftkit.lightning.lightning_inside import fetcher_of
 from ftkit.loop.savepoint import Savepoint
 
@@ -153,3 +154,14 @@ def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None
     interval = trainer.val_check_interval
     if isinstance(interval, float) and trainer.val_check_batch not in (None, math.inf):
         trainer.val_check_batch = max(1, int(total * interval))
+
+
+def reach_of(trainer: Any) -> Reach | None:
+    """Return how far a fit has come towards the nearer of its limits, or None if it has none."""
+    epoch = trainer.current_epoch
+    num_epochs = trainer.max_epochs if (trainer.max_epochs or 0) > 0 else None
+    batches = trainer.fit_loop.epoch_loop.batch_progress.current.completed
+    done = epoch + batches / (trainer.num_training_batches or math.inf)
+    found = [Reach(done, num_epochs, epoch, num_epochs)] if num_epochs else []
+    found += [Reach(trainer.global_step, trainer.max_steps, epoch)] if trainer.max_steps > 0 else []
+    return max(found, key=lambda reach: reach.done / reach.limit, default=None)

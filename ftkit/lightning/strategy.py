@@ -21,6 +21,7 @@ from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import check_converted, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
+from ftkit.lightning.progress import reach_of
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.manager import Manager, adapter_interface, loops_of, state_of
@@ -126,7 +127,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         manager.register_state(declared)
         state_of(manager).declare_schedulers(self._schedulers, self._shared.will_load_again)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
-        loops_of(manager).declare_trainer()
+        loops_of(manager).declare_trainer(partial(reach_of, trainer))
         self.iterations = loops_of(manager).iterations
         self.iterations.cover(adapter_interface(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)

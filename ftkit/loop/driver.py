@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+from ftkit.core.course import Reach
 from ftkit.core.role import Role, RoleEvent
 from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.errors import FtkitError
@@ -139,6 +140,9 @@ class Loops(Feature):
         self._has_steps = self._read_before_join = self._saved_after_break = False
         self._has_scheduler = self._has_plain_loop = False
         self._warned: set[str] = set()
+        self.reach: Callable[[], Reach | None] = lambda: None
+        """Returns how far the outermost loop has come, if it has declared its end."""
+        self._share_done = 0.0
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         state.before_save.insert(0, self._take_back_batch)
         state.after_load.append(self._protect_received)
@@ -201,6 +205,7 @@ class Loops(Feature):
         if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
             self.warn(_SAVED_AFTER_BREAK)
         self._saved = None
+        self._share_done = 0.0
         self._state.rewind.end()
         self._last_tail_numbers = self._tail_numbers
         self._tail_numbers = {}
@@ -248,8 +253,9 @@ class Loops(Feature):
                     self.warn(_NO_POSITION)
                 self._carry_out(script.end_epoch())
 
-    def declare_trainer(self) -> None:
+    def declare_trainer(self, reach: Callable[[], Reach | None]) -> None:
         """Record that a Trainer joins before it checks its limits, so that a resume need discard no step."""
+        self.reach = reach
         self._watch.is_managed = True
 
     def adopt_end(self) -> None:
@@ -316,6 +322,7 @@ class Loops(Feature):
         self._watch.is_managed = True
         self._has_steps |= kind == "steps"
         if is_outermost:
+            self.reach = partial(self._reach, kind, limit, position)
             self._lone_exit.close()
             self._tail_numbers = {}  # A tail that has left its loop must not be replayed.
             self._carry_out(script.approach_loop())
@@ -353,6 +360,15 @@ class Loops(Feature):
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
             script.complete()
             self._save_final()  # The rest of the script may fail or change the model. A resume repeats it.
+
+    def _reach(self, kind: str, limit: int, position: Callable[[], int]) -> Reach | None:
+        done = position()
+        if not self.script.is_running:
+            return None
+        if kind == "epochs":
+            return Reach(done + min(max(self._share_done, 0.0), 1.0), limit, done, limit)
+        # The meter asks during the vote, which the step's number may already include.
+        return Reach(done - (self._driver.current_step() - self._step.rank.version.step), limit)
 
     def _join(self, enter: Callable[[], object]) -> None:
         """Call `enter`, and choose a checkpoint writer even if no step was committed since a resume."""
@@ -395,6 +411,7 @@ class Loops(Feature):
             if is_led:
                 self._end_data(name)
             return None
+        self._share_done = source.share_done(script.epoch)
         if is_first:
             self._begin_iteration()
         return batch

@@ -22,6 +22,9 @@ class BatchSource(Protocol[T_co]):
     def name(self) -> str:
         """The name of the source's data loop, which is the same on all replicas."""
 
+    def share_done(self, epoch: int, /) -> float:
+        """Return the share of this epoch that precedes the latest batch, or 0 if that is unknown."""
+
     def has_ended(self, epoch: int, /) -> bool:
         """Return whether the data loop of this epoch has drawn its last batch."""
 

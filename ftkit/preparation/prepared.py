@@ -314,6 +314,9 @@ class _TrainingBatches:
     def name(self) -> str:
         return self._loops.epoch_loaders.name_of(self._batches) if self._features else self._name
 
+    def share_done(self, _epoch: int) -> float:
+        return self._batches.index / self._length if self._length else 0.0
+
     def has_ended(self, _epoch: int) -> bool:
         return self._batches.is_at_end
 

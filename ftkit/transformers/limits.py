@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from ftkit.core.course import Reach
 from ftkit.manager import Manager, state_of
 from ftkit.preparation.prepared import check_ranks
 
@@ -91,3 +92,11 @@ class StepLimits:
                 *(saved["replicas"], state.max_steps, replicas, self._totals[0], saved["replicas"]),
             )
         state.max_steps, state.num_train_epochs = self._totals
+
+
+def reach_of(trainer: Any) -> Reach:
+    """Return how far a `Trainer` has come. With `max_steps`, its number of epochs may be a placeholder."""
+    state = trainer.state
+    if trainer.args.max_steps > 0:
+        return Reach(state.global_step, state.max_steps)
+    return Reach(state.global_step, state.max_steps, int(state.epoch or 0), state.num_train_epochs)

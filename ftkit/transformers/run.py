@@ -36,7 +36,7 @@ from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
 from ftkit.transformers.generation_size import divide_generation_batch
-from ftkit.transformers.limits import StepLimits
+from ftkit.transformers.limits import StepLimits, reach_of
 from ftkit.transformers.loader import EpochLoader
 from ftkit.transformers.loggers import Loggers
 from ftkit.transformers.main_process import MainProcess
@@ -82,7 +82,7 @@ class TrainCall:
         self._ignore_keys: list[str] | None = None
         self._runtime.declare_validation()
         loops_of(manager).defer_heals()
-        loops_of(manager).declare_trainer()
+        loops_of(manager).declare_trainer(partial(reach_of, trainer))
         self._iterations = loops_of(manager).iterations
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.

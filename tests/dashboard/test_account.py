@@ -11,8 +11,11 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.core.exits import Failure, Kind
-from ftkit.core.model import Abort, Departed, Quorum, QuorumMember, Record, Version
+from ftkit.core.model import Abort, Departed, Policy, Quorum, QuorumMember, Record, Version
 from ftkit.dashboard.account import account
+from ftkit.dashboard.job import JobView
+from ftkit.dashboard.status import report
+from ftkit.dashboard.text import render
 from ftkit.dashboard.timeline import JobTimeline
 from ftkit.telemetry.event_log import Event
 from tests.dashboard.logs import START, many, own, progress, quorum, store
@@ -172,10 +175,13 @@ def test_a_total_loss_costs_the_same_whatever_etcd_has_kept(kept, resumed, repea
         progress(40, 900, resumed + 2, kept + 1, **own_losses),
         progress(60, 900, resumed + 22, kept + 21, **own_losses),
     )
-    assert [(f.replica, f.kind) for f in found.faults] == [("a", "lost"), ("b", "lost"), ("", "total loss")]
+    (loss,) = found.faults
+    assert (loss.kind, loss.step) == ("total loss", max(10, resumed))
+    assert [(f.replica, f.kind) for f in loss.parts] == [("a", "lost"), ("b", "lost")]
+    assert loss.remarks[0] == f"the job may have been further, and resumed from step {resumed}"
     assert found.goodput.productive_s == resumed + 22
     assert (found.goodput.lost_s["repeated"], found.goodput.lost_s["failures"]) == (repeated_s, failures_s)
-    assert [fault.cost_s for fault in found.faults] == [0, 0, repeated_s + failures_s]
+    assert loss.cost_s == repeated_s + failures_s
 
 
 @pytest.mark.parametrize(("end", "waited_s"), [("left", 88), ("finished", 0)])
@@ -297,3 +303,9 @@ def test_each_warning_about_the_result_is_repeated_once() -> None:
         *(own(at, "warning", who, "the same batches", step=at) for at, who in enumerate(["a1", "b1"], 2))
     )
     assert (found.warnings, found.notes, found.faults) == (["the same batches"], [], [])
+
+
+def test_a_live_view_says_how_many_faults_it_leaves_out() -> None:
+    status = report(JobView("j"), Policy(), now=0.0, wall=0.0, told=account(many(175)))
+    assert (len(status.faults), status.num_faults) == (30, 35)
+    assert "`ftkit report` lists all 35" in render(status)

@@ -68,15 +68,37 @@ def test_replicas_that_get_a_new_name_at_each_start_do_not_fill_the_table():
     assert set(lost(shown)) == {f"pod-{number}" for number in range(NUM_FORMER, 2 * NUM_FORMER)}
 
 
-def test_a_stall_is_shown_before_the_timeout_but_a_long_step_is_no_stall():
-    for rate, health in ((2.0, "stalled"), (0.02, "healthy")):
-        scene = Scene()
-        scene.list(running("t0", "t1"))
-        moved = report(scene, "t0", 60, rate).progress_time
-        shown = report(scene, "t0", 60, min(rate, 1 / 20), later=20.0)
-        assert (shown.health, shown.progress_time) == (health, moved)
-        shown = report(scene, "t0", 61, rate, later=10.0)
-        assert (shown.health, shown.progress_time) == ("healthy", moved + 30)
+def test_only_a_higher_step_is_progress():
+    scene = Scene()
+    scene.list(running("t0", "t1"))
+    moved = report(scene, "t0", 60, 2.0).progress_time
+    assert report(scene, "t0", 60, 0.05, later=20.0).progress_time == moved
+    assert report(scene, "t0", 61, 2.0, later=10.0).progress_time == moved + 30
+
+
+def test_a_job_whose_replicas_fall_silent_is_stalled_until_others_could_take_it_over():
+    scene = Scene()
+    scene.list(running("t0", "t1") | {"epoch": Quorum(id=7, members=entries("t0", "t1"), time=5000.0)})
+    scene.put("members/t0", None)
+    assert scene.put("members/t1", None).health == "stalled"
+    assert scene.look(later=100.0).health == "stopped"
+
+
+def test_a_replica_that_has_left_is_not_lost_in_the_next_etcd():
+    scene = Scene()
+    scene.list(running("t0", "t1"))
+    depart(scene, "t1", "left")
+    assert depart(scene, "t0", "left").has_ended
+    assert lost(scene.list({})) == {}
+    assert lost(scene.list(running("t0"))) == {}
+
+
+def test_a_job_that_does_not_exist_does_not_seem_to_start():
+    scene = Scene()
+    scene.board.others = ["llm-7"]
+    shown = scene.list({})
+    assert shown.health == "unknown"
+    assert "other jobs in etcd: llm-7" in shown.problem
 
 
 def test_there_is_one_step_rate_and_it_is_zero_while_nobody_trains():

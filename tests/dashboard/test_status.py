@@ -98,7 +98,7 @@ def test_ranks_inside_a_group_are_shown_where_there_are_several() -> None:
     behind = "the others have waited 12 s for rank 1 (compute)"
     shown = describe(job([several, member(1)], QUORUM, stats={"t0": {"behind": behind}}))
     lines = render(shown).splitlines()
-    assert lines[3].split()[:4] == ["rank", "replica", "ranks", "step"]
+    assert lines[3].split()[:4] == ["index", "replica", "ranks", "step"]
     assert lines[4].split()[:4] == ["0", "t0", "2", "50"]
     assert lines[4].endswith(behind)
     assert "ranks" not in render(describe(job([member(0), member(1)], QUORUM)))
@@ -109,7 +109,7 @@ def test_local_training_is_shown_in_rounds_and_inner_steps() -> None:
     quorum = Quorum(id=7, members=(entry(0, 6, 11), entry(1, 6, 11)))
     shown = render(describe(job([member(0), member(1)], quorum, stats=stats))).splitlines()
     assert shown[0].endswith("round 12 (50 s ago)")
-    assert shown[3].split()[:6] == ["rank", "replica", "round", "inner", "steps", "inner/s"]
+    assert shown[3].split()[:6] == ["index", "replica", "round", "inner", "steps", "inner/s"]
     assert shown[4].split()[:5] == ["0", "t0", "12", "1240", "45.25"]
 
 
@@ -144,7 +144,7 @@ def test_a_joining_replica_does_not_change_the_training_state() -> None:
     ticket = Ticket(replica_id="t2", incarnation="i", epoch=8)
     shown = describe(job([member(0), member(1), member(2)], QUORUM, tickets={"t2": ticket}))
     assert shown.state == "training"
-    assert shown.members[2].note == "asks for quorum 8 with version 0-0"
+    assert shown.members[2].note == "asks to join at step 0"
 
 
 def test_a_missing_quorum_is_shown_with_the_proposers_reason() -> None:

@@ -23,12 +23,13 @@ from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
 from tests.conftest import wait_until
 from tests.dashboard import logs
+from tests.dashboard.test_real_jobs import real, start
 from tests.deploy.programs import TOOLS, from_conda, from_debian
 from tests.runtime.conftest import cluster
 from tests.support.board import entries, running
 from tests.support.metrics import ROOT, every_metric
 
-__all__ = ["cluster"]
+__all__ = ["cluster", "real", "start"]
 pytestmark = pytest.mark.deploy
 
 FILES = ROOT / "examples/deploy/monitoring"
@@ -65,7 +66,7 @@ def page():
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         yield page
         browser.close()
-    assert not [error for error in errors if "ERR_CONNECTION" not in str(error)]
+    assert not [error for error in errors if not re.search("ERR_CONNECTION|status of 503", str(error))]
 
 
 @contextlib.contextmanager
@@ -162,7 +163,7 @@ def test_the_page_shows_names_as_text_and_is_not_green_when_stalled_or_out_of_da
             page.goto(f"http://127.0.0.1:{server.server_port}/")
             expect(page.locator("#speed b")).to_have_text("2.50")
             expect(page.locator("td.name").first).to_have_text(name)
-            for part in ("#quorum", "tr.lost", "#moments"):
+            for part in ("tr.lost", "#moments"):
                 expect(page.locator(part)).to_contain_text(message)
             assert page.locator("img, main script, td b").count() == 0
             assert "9.75" not in page.inner_text("body"), "there is only one step rate"
@@ -208,3 +209,36 @@ def test_the_report_is_one_page_that_shows_errors_as_text_and_a_finish_without_r
     expect(page.locator("#moments li").first).to_contain_text("has finished the training")
     expect(page.locator("#moments .dot").first).not_to_have_css("background-color", red)
     assert len(requests) == 1
+
+
+@pytest.mark.timeout(400)
+def test_the_page_follows_a_real_job_on_a_phone_and_outlives_its_etcd(real, own_etcd, page):
+    from playwright.sync_api import expect
+
+    page.set_viewport_size({"width": 390, "height": 800})
+    real.watch()
+    page.goto(real.url)
+    expect(page.locator("#state")).to_have_text("no such job")
+    real.launch()
+    expect(page.locator("#step b")).to_have_text(re.compile(r"\d+ of 4000"))
+    expect(page.locator("#epoch b")).to_have_text("1 of 4")
+    expect(page.locator("#left b")).to_have_text(re.compile(r"\d+m \d+s"))
+    os.kill(min(real.trainers()), signal.SIGKILL)
+    expect(page.locator("#faults .c-cause").last).to_have_text("SIGKILL")
+    kind, cause, when = (
+        page.locator(f"#faults .c-{c}").last.bounding_box() for c in ("kind", "cause", "time")
+    )
+    assert kind["y"] < cause["y"] < when["y"]
+    assert cause["x"] + cause["width"] <= 390
+    assert page.locator("#lanes").evaluate("box => box.scrollLeft") > 0
+    real.stop()
+    expect(page.locator("#state")).to_have_text("stopped")
+    own_etcd.stop()
+    expect(page.locator("#contact")).to_have_text("")
+    page.wait_for_timeout(12_000)
+    expect(page.locator("#state")).to_have_text("stopped")
+    assert "doctor" not in page.inner_text("body")
+
+    real.watch()
+    page.goto(real.url)
+    expect(page.locator("#alarm")).to_contain_text(own_etcd.url.rpartition(":")[2])

@@ -74,12 +74,13 @@ def test_the_record_survives_a_total_loss_and_a_wiped_etcd(cluster, own_etcd, jo
     c.finish(again)
 
     found = report(capsys, saved)
-    lost = [("trainer-0", "lost"), ("trainer-1", "lost"), ("", "total loss")]
-    assert deaths(found) == [("trainer-1", "exception"), *lost]
+    assert deaths(found) == [("trainer-1", "exception"), ("", "total loss")]
+    (loss,) = (fault for fault in found["faults"] if fault["kind"] == "total loss")
+    assert deaths({"faults": loss["parts"]}) == [("trainer-0", "lost"), ("trainer-1", "lost")]
     (error,) = (fault["error"] for fault in found["faults"] if fault["error"])
     assert error == "torch.OutOfMemoryError: <b>no</b> memory for *** (script.py:16)"
     assert found["state"] == "finished"
-    assert next(fault["cost_s"] for fault in found["faults"] if fault["kind"] == "total loss") > 0
+    assert loss["cost_s"] > 0
     assert not [path for path in (saved / "events").iterdir() if b"sesame" in path.read_bytes()]
     assert main(["checkpoint", "verify", str(saved)]) == 0
 

@@ -3,14 +3,14 @@
 
 const QUIET_MS = 6000;
 const PARTS = ["data", "compute", "wait", "recovery"];
-let board = null, heard = Date.now(), shown = {};
+let board = null, unread = null, heard = Date.now(), shown = {};
 
 const unit = () => (board.local ? "round" : "step");
 const ago = (seconds) => `${duration(now() - seconds)} ago`;
 const short = (seconds) => (seconds >= 1 ? duration(seconds) : `${(seconds * 1000).toFixed(seconds < 0.01 ? 1 : 0)} ms`);
 const perSecond = (rate) => (rate && rate < 0.1 ? rate.toPrecision(2) : rate.toFixed(2));
 // The JSON keeps the released names, in which "epoch" means a quorum.
-const stateLabel = (state) => (state === "in epoch" ? "in quorum" : state);
+const stateLabel = (state) => (state === "in epoch" ? (board.health === "stalled" ? "stuck" : "training") : state);
 const healthLabel = (health) => ({healthy: "training", degraded: "short of replicas"})[health] || health;
 
 // -- charts -------------------------------------------------------------------------------------
@@ -46,18 +46,20 @@ function figure(id, title, value, words, worries) {
 }
 
 function figures() {
-  const age = board.epoch_time ? `for ${duration(now() - board.epoch_time)}` : "";
-  const isShort = board.num_training < board.expected_replicas && board.health !== "finished";
-  const etcd = board.etcd_bytes === null ? [] : [figure("etcd", "etcd database",
+  const {num_steps, epoch, num_epochs} = board.course || {};
+  const ofSteps = num_steps && board.step !== null ? ` of ${num_steps}` : "";
+  const isShort = board.num_training < board.expected_replicas && !board.has_ended;
+  const etcd = board.etcd_bytes < board.etcd_quota_bytes / 2 || board.etcd_bytes === null ? [] : [figure("etcd", "etcd database",
     percent(board.etcd_bytes / board.etcd_quota_bytes), `${size(board.etcd_bytes)} of ${size(board.etcd_quota_bytes)}`,
     board.warnings.length)];
   return [
-    figure("step", board.local ? "Round" : "Step", known(board.step, String), board.step_time ? `reported ${ago(board.step_time)}` : ""),
+    figure("step", board.local ? "Round" : "Step", known(board.step, String) + ofSteps, board.step_time ? `reported ${ago(board.step_time)}` : ""),
+    ...(epoch === undefined ? [] : [figure("epoch", "Epoch", `${epoch + 1}${num_epochs ? ` of ${num_epochs}` : ""}`, "")]),
+    ...(board.left_s === null ? [] : [figure("left", "Time left", duration(board.left_s), "at the current rate")]),
     figure("speed", `${board.local ? "Rounds" : "Steps"} per second`, known(board.steps_per_s, perSecond),
       board.steps_per_s ? `${short(1 / board.steps_per_s)} per ${unit()}` : "", board.health === "stalled"),
     figure("size", "Replicas training", `${board.num_training} of ${board.expected_replicas}`,
       `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}${board.hosts && `\n${board.hosts}`}`, isShort),
-    figure("quorum", "Quorum", board.epoch || "–", [age, board.epoch_reason].filter(Boolean).join("\n")),
     ...checkpoint(),
     ...etcd,
   ];
@@ -81,17 +83,17 @@ function timeCell(row) {
 
 function stateCell(row) {
   const state = row.state === "gone" ? (row.lost ? "lost" : "left") : row.state === "in epoch" && row.straggler ? "straggler" : row.state;
-  return h("td", {}, h("span", {className: `dot s-${slug(state)}`}), stateLabel(state));
+  const color = state === "in epoch" && board.health === "stalled" ? "hung" : slug(state);
+  return h("td", {}, h("span", {className: `dot s-${color}`}), stateLabel(state));
 }
 
 function members() {
   if (!board.rows.length) return h("p", {className: "muted"}, "No replica group is running.");
   // The members of a quorum share one step rate. Only the steps of local training have a rate per member.
   const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [];
-  const head = [["rank", "num"], ["replica"], ["state"], [unit(), "num"], ...inner, [`time per ${unit()}`],
+  const head = [["replica"], ["state"], [unit(), "num"], ...inner, [`time per ${unit()}`],
     ["healed", "num"], ["reported", "num"], ["address"], ["process"], ["note"]];
   const rows = board.rows.map((r) => h("tr", {className: r.lost ? "lost" : r.live ? "" : "muted"},
-    h("td", {className: "num"}, known(r.rank, String)),
     h("td", {className: "name", title: r.replica_id}, r.replica_id, r.num_ranks > 1 ? ` (${r.num_ranks} ranks)` : ""),
     stateCell(r),
     h("td", {className: "num"}, known(r.step, String)),
@@ -125,16 +127,22 @@ function put(id, of, make) {
 
 function show() {
   const quiet = Date.now() - heard > QUIET_MS;
+  // A launch stops its own etcd when the job has ended, so that outage is no news.
+  const etcdError = board && !board.has_ended && board.etcd_error;
+  const isMissing = board?.state === "empty" && !board.has_ended && board.health === "unknown";
   document.body.className = quiet ? "gone-quiet" : "";
-  $("contact").textContent = board && !quiet ? "live" : "";
+  document.querySelector("main").hidden = !board || isMissing;
+  $("contact").textContent = board && !quiet && !board.etcd_error ? "live" : "";
   if (quiet) banner("alarm", `The dashboard has not answered for ${duration((Date.now() - heard) / 1000)}; trying again.`);
-  else banner("alarm", board && board.etcd_error ? `etcd: ${board.etcd_error}.${board.state === "training" ? " Training continues without etcd for a limited time." : ""} The data shown may be out of date.` : "");
-  if (!board) return;
+  else if (unread) banner("alarm", `The job ${unread.job} cannot be read: ${unread.etcd_error}`);
+  else banner("alarm", etcdError ? `etcd: ${etcdError}.${board.state === "training" ? " Training continues without etcd for a limited time." : ""} The data shown may be out of date.` : "");
+  if (!board) return void ($("state").textContent = unread ? "no etcd" : "connecting");
   // Old data must not look healthy.
-  const health = quiet || board.etcd_error ? "unknown" : board.health;
-  document.title = `${board.job}: ${healthLabel(health)}`;
+  const health = quiet || etcdError ? "unknown" : board.health;
+  const label = isMissing && !quiet && !etcdError ? "no such job" : healthLabel(health);
+  document.title = `${board.job}: ${label}`;
   $("job").textContent = board.job;
-  $("state").textContent = healthLabel(health);
+  $("state").textContent = label;
   $("state").className = `pill ${health}`;
   banner("reason", board.problem);
   $("reason").className = `banner ${health}`;
@@ -143,9 +151,10 @@ function show() {
   $("figures").replaceChildren(...figures());
   put("goodput", board.goodput, () => goodput(board.goodput));
   put("rate", [board.rates, $("rate").clientWidth], () => rateChart(board.rates));
-  put("members", [board.rows, board.num_hidden, board.local], members);
+  put("members", [board.rows, board.num_hidden, board.local, board.health], members);
   for (const cell of $("members").querySelectorAll("time")) cell.textContent = ago(Number(cell.dateTime));
-  $("lanes").replaceChildren(timeline(board.chart, board.faults, now()));
+  showTimeline(board.chart, board.faults, board.has_ended ? 0 : now());
+  $("num-faults").textContent = board.num_faults > board.faults.length ? `${board.faults.length} of ${board.num_faults}; ftkit report lists all` : "";
   put("faults", board.faults, () => faultTable(board.faults));
   put("moments", board.moments, () => moments(board.moments));
   put("rest", [board.requests, board.broken], rest);
@@ -155,10 +164,11 @@ function show() {
 
 async function look() {
   const answer = await fetch("state.json", {signal: AbortSignal.timeout(QUIET_MS)});
-  if (!answer.ok) return;
   const state = await answer.json();
-  board = state.board;
   heard = Date.now();
+  unread = answer.ok ? null : state;
+  if (unread) return;
+  board = state.board;
   behind = heard / 1000 - state.at;
 }
 

@@ -57,6 +57,7 @@ const slug = (text) => text.replace(/[^a-z]+/g, "-");
 
 const room = (id, least) => Math.max(least, $(id).clientWidth);
 
+const TRACK = 16;
 const TICKS_S = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400];
 
 // Return the round local times between `from` and `to`, at most about `most`, each with its label.
@@ -69,41 +70,61 @@ function ticks(from, to, most) {
 
 // Draw a row for each host: a bar while it is in the quorum, and a mark for each of its faults.
 function timeline(chart, allFaults, last) {
-  const faults = allFaults.filter((f) => f.time > chart.since);
-  const times = [...chart.stays.map((stay) => stay.start), ...faults.map((f) => f.time)];
+  const faults = allFaults.flatMap((f) => (f.parts.length ? f.parts : [f])).filter((f) => f.time > chart.since);
+  const times = [...chart.stays.flatMap((stay) => [stay.start, stay.end ?? stay.start]), ...faults.map((f) => f.time)];
   if (!times.length) return h("p", {className: "muted"}, "The event log has no quorum yet.");
   const from = Math.max(chart.since, Math.min(...times)), to = Math.max(last, from + 1, ...times);
   const names = [...chart.hosts].sort((a, b) => a.localeCompare(b, "en", {numeric: true}));
   if (faults.some((f) => !f.host)) names.push("");
   const labels = names.map((name) => (name.length > 32 ? `${name.slice(0, 20)}…${name.slice(-11)}` : name || "no known host"));
-  const width = room("lanes", 560), row = 20, foot = 18, bottom = names.length * row;
-  const left = 16 + 7 * Math.max(4, ...labels.map((label) => label.length));
-  const x = (t) => left + ((Math.max(t, from) - from) / (to - from)) * (width - left - 36);
-  const svg = s("svg", {width, height: bottom + foot, role: "img", "aria-label": "when each host has trained and failed"});
-  for (const [t, label] of ticks(from, to, (width - left) / 90))
-    svg.append(s("line", {x1: x(t), x2: x(t), y1: 0, y2: bottom + 3, class: "axis"}),
-      s("text", {x: x(t), y: bottom + foot - 3, "text-anchor": "middle", class: "tick"}, label));
-  labels.forEach((label, i) => svg.append(s("text", {x: left - 10, y: i * row + 14, "text-anchor": "end", class: "host"}, label)));
-  for (const [i, name] of names.entries()) {
-    // Replicas that run on a host at the same time share its row.
+  const width = room("lanes", 560), foot = 18, tops = [0];
+  // Replicas that run on a host at the same time each get a line in its row.
+  const rows = names.map((name) => {
     const ends = [], stays = chart.stays.filter((stay) => stay.host === name).sort((a, b) => a.start - b.start);
     const tracks = stays.map((stay) => {
       const free = ends.findIndex((end) => end <= stay.start), track = free < 0 ? ends.length : free;
       ends[track] = stay.end ?? Infinity;
       return track;
     });
-    const height = (row - 6) / ends.length;
-    stays.forEach((stay, n) => svg.append(s("rect", {x: x(stay.start), y: i * row + 3 + tracks[n] * height,
-      width: Math.max(1, x(stay.end ?? to) - x(stay.start)), height: 0.85 * height, class: "stay"},
+    tops.push(tops.at(-1) + 4 + TRACK * Math.max(1, ends.length));
+    return {stays, tracks};
+  });
+  const bottom = tops.at(-1);
+  const left = 16 + 7 * Math.max(4, ...labels.map((label) => label.length));
+  const x = (t) => left + ((Math.max(t, from) - from) / (to - from)) * (width - left - 36);
+  const svg = s("svg", {width, height: bottom + foot, role: "img", "aria-label": "when each host has trained and failed"});
+  for (const [t, label] of ticks(from, to, (width - left) / 90))
+    svg.append(s("line", {x1: x(t), x2: x(t), y1: 0, y2: bottom + 3, class: "axis"}),
+      s("text", {x: x(t), y: bottom + foot - 3, "text-anchor": "middle", class: "tick"}, label));
+  labels.forEach((label, i) => svg.append(s("text", {x: left - 10, y: tops[i] + 14, "text-anchor": "end", class: "host"}, label)));
+  for (const [i, name] of names.entries()) {
+    const {stays, tracks} = rows[i];
+    stays.forEach((stay, n) => svg.append(s("rect", {x: x(stay.start), y: tops[i] + 3 + tracks[n] * TRACK,
+      width: Math.max(1, x(stay.end ?? to) - x(stay.start)), height: TRACK - 2, class: "stay"},
     s("title", {}, `${stay.replica} on ${name}, since ${date(stay.start)}`))));
+    for (const [n, stay] of stays.entries())
+      if (x(stay.end ?? to) - x(stay.start) > 7 * stay.replica.length + 16)
+        svg.append(s("text", {x: x(stay.end ?? to) - 10, y: tops[i] + 14 + tracks[n] * TRACK, "text-anchor": "end", class: "replica"}, stay.replica));
   }
+  const lineOf = (f) => {
+    const i = names.indexOf(f.host), {stays, tracks} = rows[i];
+    return tops[i] + 10 + TRACK * (tracks[stays.findLastIndex((stay) => stay.replica === f.replica && stay.start <= f.time)] ?? 0);
+  };
   for (const f of faults.filter((one) => names.includes(one.host)))
-    svg.append(s("circle", {cx: x(f.time), cy: names.indexOf(f.host) * row + 9, r: 4.5,
+    svg.append(s("circle", {cx: x(f.time), cy: lineOf(f), r: 4.5,
       class: f.exited || f.total_loss || f.kind === "lost" ? "mark-death" : "mark-fault"},
     s("title", {}, `${date(f.time)} ${f.replica} ${f.kind}: ${f.error || f.cause}`)));
   const hidden = [chart.num_hidden && plural(chart.num_hidden, "further host"), chart.since && `the time before ${date(from)}`].filter(Boolean);
-  return h("div", {}, svg, legend("productive", "in the quorum"), legend("failures", "a fault that ended a replica"),
-    legend("wait", "another fault"), h("span", {className: "legend"}, hidden.length ? `Not shown: ${hidden.join(" and ")}` : ""));
+  return h("div", {className: "lanes"}, svg, h("div", {className: "key"}, legend("productive", "a replica is in the job"),
+    legend("failures", "a fault that ended a replica"), legend("wait", "another fault"),
+    h("span", {className: "legend"}, hidden.length ? `Not shown: ${hidden.join(" and ")}` : "")));
+}
+
+// On a narrow screen the timeline scrolls. It stays at its newest end unless the user has moved it.
+function showTimeline(...data) {
+  const box = $("lanes"), place = box.scrollLeft, isAtEnd = place + box.clientWidth >= box.scrollWidth - 2;
+  box.replaceChildren(timeline(...data));
+  box.scrollLeft = isAtEnd ? box.scrollWidth : place;
 }
 
 // Return `items` as a table that shows only `ROWS` of them at first. Each column is [title, class, cell].
@@ -112,7 +133,7 @@ function list(items, columns) {
   const body = h("tbody"), more = h("button", {onclick: () => grow(5 * ROWS)});
   function grow(number) {
     const next = items.slice(body.rows.length, body.rows.length + number);
-    body.append(...next.map((item) => h("tr", {}, columns.map(([, className, cell]) => h("td", {className}, cell(item))))));
+    body.append(...next.map((item) => h("tr", {}, columns.map(([title, className, cell]) => h("td", {className: `${className} c-${title}`, title}, cell(item))))));
     more.textContent = `Show more (${body.rows.length} of ${items.length})`;
     more.hidden = body.rows.length === items.length;
   }
@@ -132,7 +153,7 @@ const COLUMNS = {
   cause: ["cause", "note", (f) => [[f.cause, ...f.remarks].join("; "), ...(f.error ? [h("code", {}, f.error)] : [])]],
 };
 const newestFirst = (items) => [...items].reverse();
-const faultTable = (faults) => list(newestFirst(faults), Object.values(COLUMNS));
+const faultTable = (faults) => h("div", {className: "faults"}, list(newestFirst(faults), Object.values(COLUMNS)));
 
 // `parts` is a list of [class, seconds].
 function bar(parts, title) {

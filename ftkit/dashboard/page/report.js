@@ -18,6 +18,6 @@ $("skipped").append(list(newestFirst(report.skipped), [time, step, ["what", "not
 $("departures").append(list(newestFirst(report.departures), [time, replica, host, step, cost]));
 $("goodput").append(...[goodput(report.goodput)].flat());
 $("moments").append(moments(told));
-const draw = () => $("lanes").replaceChildren(timeline(chart, report.faults, report.end));
+const draw = () => showTimeline(chart, report.faults, report.end);
 addEventListener("resize", draw);
 draw();

@@ -134,6 +134,10 @@ class Cursor(Feed):
         """The number of samples in the script's loop, or None if that loop is endless."""
         return self.stream.total if self._loop is None else self.stream.length
 
+    def share_done(self, loop: int) -> float:
+        """Return the share of this epoch of `manager.epochs` that the job has trained on."""
+        return self.place.position / self.stream.length - loop
+
     def has_ended(self, loop: int) -> bool:
         """Return whether the data loop in this epoch of `manager.epochs` is complete."""
         place = self.ledger.place.continued_by(loop)

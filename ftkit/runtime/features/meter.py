@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from ftkit.core.course import CourseWatch, Reach
 from ftkit.core.goodput import NUM_FIELDS, Disruption, Loads, TimeAccount, Totals
 from ftkit.core.model import Quorum
 from ftkit.core.stragglers import (
@@ -120,6 +121,9 @@ class Meter(Feature):
         self._committed_at = self._report_at = 0.0
         self._sent: list[int] = []
         """The times that this rank has added to the latest vote."""
+        self.reach: Callable[[], Reach | None] = lambda: None
+        """Returns how far the script's loop has come, if it has declared its end."""
+        self._course = CourseWatch()
 
     def train_locally(self, *, holds_up: bool) -> None:
         """Prepare the meter for LocalSGD or DiLoCo.
@@ -378,14 +382,17 @@ class Meter(Feature):
 
     def before_goodbye(self) -> None:
         """Send the latest times to the keeper."""
-        self._report()
+        self._report(is_vote=False)
 
-    def _report(self) -> None:
+    def _report(self, *, is_vote: bool = True) -> None:
         self._catch_up()
         self._report_at = self._committed_at + REPORT_S
         if self._settings.group_rank == 0 and self._steps:
+            if is_vote and (reach := self.reach()) is not None:
+                self._course.add(self._quorums.rank.version.step, reach)
             named = self._detector.named.items()
             times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
             found = next((its for (name, _), its in named if name == self._settings.replica_id), None)
             counts = (self._committed, self._committed_at, self._steps)
-            self._quorums.tell_keeper(msg.Timings(*counts, times, found, self.totals(), self._num_bad_steps))
+            more = (self.totals(), self._num_bad_steps, self._course.course)
+            self._quorums.tell_keeper(msg.Timings(*counts, times, found, *more))
