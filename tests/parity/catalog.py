@@ -37,7 +37,8 @@ class Situation:
     """The steps that must begin until the mistake can be told from a right script."""
     warns: str | None = None
     """A pattern that one of ftkit's warnings must match."""
-    warns_after_kill: str | None = None
+    refused_after_kill: str | None = None
+    """For a script that only a restart makes wrong: a pattern for the error of the restarted replica."""
     never_warns: str | None = None
     """A pattern that none of ftkit's warnings may match."""
     starts_late: bool = False

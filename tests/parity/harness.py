@@ -109,6 +109,15 @@ class Job:
         self.require(was_killed and victim.steps()[-1] == kill["step"], f"{what} did not happen")
         return lost.start
 
+    def is_restart_refused(self, restarted: Process) -> bool:
+        """Return False for a script that a restart leaves right, and otherwise require its refusal."""
+        if not (error := self._situation.refused_after_kill) or self._situation.follows_advice:
+            return False
+        self.wait(lambda: restarted.child.poll() is not None, "the refusal", [])
+        self.require(re.search(error, restarted.read(".log")), f"no error matches {error!r}")
+        self.require(len({*restarted.steps()}) <= 3, "the error came after the third step")
+        return True
+
     def await_end(self, replicas: list[Process], kill: dict | None) -> None:
         what = f"the end (kill: {kill})"
         self.wait(lambda: all(p.child.poll() is not None for p in replicas), what, replicas)
@@ -183,14 +192,16 @@ def run_ftkit(
             lost = job.await_kill(replicas, kill)
             if situation.rejoins:
                 replicas[lost:lost] = start(kill["victim"] // ranks, None)
+                if job.is_restart_refused(replicas[lost]):
+                    return []
         job.await_end(replicas, kill)
         if kill and situation.rejoins:
             # A replica that is killed after a vote may take that step with it, so the job can be one behind.
             steps = replicas[kill["victim"]].steps()
             job.require(steps and steps[0] >= max(1, kill["step"] - 1), "the restarted replica did not heal")
         warned = "".join(p.read(".warnings") + p.read(".log") for p in job.processes)
-        for pattern in (situation.warns, killed and situation.warns_after_kill):
-            job.require(not pattern or re.search(pattern, warned), f"no warning matches {pattern!r}")
+        pattern = situation.warns
+        job.require(not pattern or re.search(pattern, warned), f"no warning matches {pattern!r}")
         if situation.never_warns:
             job.require(not re.search(situation.never_warns, warned), "a warning is a false alarm")
         return [json.loads(p.read(".json")) for p in replicas]

@@ -257,9 +257,9 @@ def script_that_takes_every_replica_for_rank_zero(run):
     return loop.finish()
 
 
-@situation(kind="ports", warns_after_kill="(?i)repeat\\w* .*(batch|data)")
+@situation(kind="ports", refused_after_kill="ConfigError: .* repeats batches")
 def iterator_that_starts_again_after_a_restart(run):
-    """The script is wrong after a restart, so the test requires a warning instead of equal weights."""
+    """The script is wrong after a restart, so the test requires a refusal instead of equal weights."""
     batches = zip(X[run.index :: run.size].split(2), Y[run.index :: run.size].split(2), strict=True)
     loop = Loop(run, mlp())
     if run.follows_advice:  # A prepared loader replaces the iterator.
