@@ -23,24 +23,26 @@ sys.path.append(str(Path(__file__).parents[2]))
 from scripts.lanes import stream_of
 
 SIZES, EPOCHS = [21, 8, 30, 13, 17, 25, 6], 2
+WATCH = SimpleNamespace(pause_at=-1, resumed_with=None)
+"""What only this process knows. The adapters would restore it if it were an attribute of the model."""
 
 
 class Model(nn.Module):
     def __init__(self, die_at, pause_at=-1):
         super().__init__()
         self.uses, self.die_at = nn.Parameter(torch.zeros(sum(SIZES))), die_at
-        self.watch = SimpleNamespace(pause_at=pause_at, resumed_with=None)  # No adapter restores it.
+        WATCH.pause_at = pause_at
 
     def forward(self, cls):
         self.die_at -= 1
         if self.die_at == 0:
             os.kill(os.getpid(), signal.SIGKILL)
-        self.watch.pause_at -= 1
-        if self.watch.pause_at == 0:
+        WATCH.pause_at -= 1
+        if WATCH.pause_at == 0:
             print(json.dumps({"paused": True}), file=sys.__stdout__, flush=True)
             threading.Event().wait()
-        if self.watch.resumed_with is None:
-            self.watch.resumed_with = self.uses.sum().item()
+        if WATCH.resumed_with is None:
+            WATCH.resumed_with = self.uses.sum().item()
         return {"loss": self.uses[cls].sum()}
 
 
@@ -158,7 +160,7 @@ def main():
     lanes = ftkit.Lanes(stream_of(sorted(map(str, args.folder.glob("part-*")))), args.lanes)
     globals()[f"with_{args.framework}"](model, DataLoader(lanes, 3, num_workers=args.workers), args)
     uses = model.uses.full_tensor() if args.shard else model.uses
-    found = {"done": True, "uses": uses.tolist(), "resumed_with": model.watch.resumed_with}
+    found = {"done": True, "uses": uses.tolist(), "resumed_with": WATCH.resumed_with}
     print(json.dumps(found), file=sys.__stdout__, flush=True)
 
 
