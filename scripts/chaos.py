@@ -6,7 +6,7 @@
     python scripts/chaos.py --faults kill,etcd-wipe --every 3   inject only these kinds
     python scripts/chaos.py --etcd-servers 3                    also lose a server, the leader or a majority
     python scripts/chaos.py --kinds                             list the kinds of faults
-    python scripts/chaos.py --audit                             add total losses, and check `ftkit report`
+    python scripts/chaos.py --audit                             add total losses, and check all viewers
     python scripts/chaos.py --planned-batch                     use the planned batch, and check the weights
     make soak MINUTES=30                                        run a long test with each kind of batch
 
@@ -88,7 +88,11 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--max-pause", type=float, metavar="S", help="longest pause allowed (default: 1.5 × `timeout`)")
     add("--patience", type=float, metavar="S", help="longest recovery allowed (default: 12.5 × `timeout`)")
     add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this goodput (default: 0)")
-    add("--audit", action="store_true", help="add total losses, and compare `ftkit report` with the faults")
+    add(
+        "--audit",
+        action="store_true",
+        help="add total losses, and compare the report and the dashboard with the faults",
+    )
     add("--out", type=Path, metavar="DIR", help="folder for the logs (default: a temporary folder)")
     add("--plan", action="store_true", help="print the plan and exit")
     add("--json", action="store_true", help="print one JSON object; progress goes to stderr")
@@ -207,6 +211,7 @@ def main(argv: list[str] | None = None) -> int:
         patience_s=args.patience,
         max_pause_s=args.max_pause,
         min_goodput=args.min_goodput,
+        has_viewers=args.audit,
     )
     if args.audit:
         from chaos_audit import audit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 
 from chaos_report import ChaosReport
 
@@ -14,6 +15,7 @@ from ftkit.lab.oracle.judge import judge
 from ftkit.lab.oracle.survivors import pauses, unasked_exits
 from scripts.chaos_gauges import leaks, longest_pauses
 from scripts.chaos_job import ChaosJob
+from scripts.chaos_viewers import watching
 
 END_S = 120.0
 """How many seconds the job gets to recover after the last fault, beyond the `timeout` that ends a hang."""
@@ -29,14 +31,16 @@ def play(
     patience_s: float,
     max_pause_s: float,
     min_goodput: float,
+    has_viewers: bool,
 ) -> ChaosReport:
     """Run a job, inject faults for `seconds` seconds, stop the job, and check its logs.
 
     The job first runs for `calm_s` seconds without faults, to measure its normal speed. The reported goodput
     is the speed under faults divided by that normal speed.
     """
-    with job:
+    with job, ExitStack() as stack:
         job.start()
+        differences = stack.enter_context(watching(job)) if has_viewers else list
         say(f"{len(job.names)} replica groups are starting; logs are in {job.setup.folder}")
         job.gather(2 * patience_s)
         calm_from = time.monotonic()
@@ -50,6 +54,7 @@ def play(
         job.end_faults()
         job.gather(min(patience_s, job.setup.timeout + END_S))
         etcd_bytes.append(job.etcd.db_bytes())
+        job.trouble = job.trouble or "; ".join(differences())
         stopped = time.monotonic()
     for life in unasked_exits(job.history, stopped):
         job.trouble = job.trouble or f"{life.name} left the job although no fault had hit it"

@@ -1,6 +1,7 @@
 """Checkpoints work on a real S3 server, SeaweedFS."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -10,7 +11,7 @@ import fsspec
 import pytest
 
 from ftkit.etcd.embedded import find_etcd
-from tests.deploy.programs import TOOLS, from_conda
+from tests.deploy.programs import TOOLS, from_conda, from_debian
 from tests.deploy.sandbox import Sandbox
 
 pytestmark = pytest.mark.deploy
@@ -126,3 +127,49 @@ def test_a_server_that_hangs_shows_in_the_status_within_ten_seconds(box):
     finally:
         box.run("sh", "-c", f"kill -CONT {server}")
     box.wait_until(lambda: "newest checkpoint: none yet\n" in status(), "the end of the outage")
+
+
+@pytest.mark.timeout(600)
+def test_the_page_shows_a_job_on_several_hosts_whose_checkpoints_are_on_s3(box):
+    (box.folder / "paced.py").write_text(f"import time{SCRIPT.replace('2048', '8')}    time.sleep(0.1)\n")
+    make = "import s3fs; s3fs.S3FileSystem().mkdir('watched')"
+    box.wait_until(lambda: not box.run(sys.executable, "-c", make, check=False).returncode, "the bucket")
+    ftkit = (sys.executable, "-m", "ftkit.cli.main")
+    env = {
+        "FTKIT_ETCD": "http://127.0.0.1:2479",
+        "FTKIT_TOKEN": "a token of this test",
+        "TMPDIR": str(box.folder),
+    }
+    urls = [f"--{kind}-client-urls={env['FTKIT_ETCD']}" for kind in ("listen", "advertise")]
+    box.start("etcd-b", find_etcd(), "--data-dir=etcd-b", "--listen-peer-urls=http://127.0.0.1:2480", *urls)
+    flags = (
+        "--checkpoint-dir=s3://watched/run",
+        "--checkpoint-every=20",
+        "--expected-replicas=2",
+        "--max-restarts=3",
+    )
+    for host in ("node-a", "node-b"):
+        boot = ("unshare", "--uts", "sh", "-c", f'hostname {host}; exec "$@"', "sh")
+        box.start(host, *boot, *ftkit, "run", *flags, "--", "paced.py", 10**9, env=env)
+    box.start("dashboard", *ftkit, "dashboard", "--listen=127.0.0.1:8275", env=env)
+    browser = [
+        from_debian("chromium"),
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--user-data-dir=profile",
+    ]
+
+    def page():
+        html = box.run(*browser, "--virtual-time-budget=3000", "--dump-dom", "http://127.0.0.1:8275/").stdout
+        return re.sub(r"\s+", " ", re.sub("<[^>]*>", " ", html))
+
+    box.wait_until(lambda: re.search(r"2 of 2 .* Newest checkpoint step \d+", page()), "a checkpoint")
+    members = json.loads(box.run(*ftkit, "status", "--json", env=env).stdout)["members"]
+    box.run("sh", "-c", f"kill -9 {next(one['pid'] for one in members if one['host'] == 'node-b')}")
+    row = r"default: training .* node-b node-b 0 \d+ crash \S+ s SIGKILL"
+    box.wait_until(lambda: re.search(row, page()), "the fault and the replica's return")
+    faults = json.loads(box.run(*ftkit, "report", "s3://watched/run", "--json").stdout)["faults"]
+    assert [fault["host"] for fault in faults if fault["kind"] == "crash"] == ["node-b"]
+    for name in ("node-a", "node-b"):
+        box.run(*ftkit, "drain", name, env=env, check=False)
