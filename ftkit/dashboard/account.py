@@ -499,7 +499,8 @@ class _Story:
 
     def _start(self, quorum: Event, before: Event) -> None:
         """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""
-        if self._has_trained:
+        # Several replicas that have only resumed can be lost together too.
+        if self._has_trained or (before.step is not None and len(before.members) > 1):
             last = before.members.items()
             failed = [who for who in last if who in self._failures or self._is_missing(who, quorum)]
             cause = None if self._finished else "failures" if failed else "quorum"

@@ -25,9 +25,9 @@ _READ_VARIABLES = ("os", "collections.abc")
 def watch_loops(recorder: UpdateRecorder) -> None:
     """Set `Update.miscounts` and `Update.divides_evaluation` in the records of this process."""
 
-    def steps(original: Callable[..., Generator[int]], *args: Any) -> Iterator[int]:
+    def steps(original: Callable[..., Generator[int]], *args: Any, **kwargs: Any) -> Iterator[int]:
         previous = None
-        with closing(original(*args)) as numbers:
+        with closing(original(*args, **kwargs)) as numbers:
             for number in numbers:
                 recorder.update.miscounts |= previous not in (None, number - 1)
                 previous = number

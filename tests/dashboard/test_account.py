@@ -309,3 +309,14 @@ def test_a_live_view_says_how_many_faults_it_leaves_out() -> None:
     status = report(JobView("j"), Policy(), now=0.0, wall=0.0, told=account(many(175)))
     assert (len(status.faults), status.num_faults) == (30, 35)
     assert "`ftkit report` lists all 35" in render(status)
+
+
+def test_a_total_loss_before_the_first_report_after_a_resume_is_one_fault() -> None:
+    found = told(
+        quorum(35, 1, "a2 b2", None),
+        quorum(36, 900, "a2 b2", 4),
+        quorum(55, 1, "a3 b3", None),
+        quorum(56, 950, "a3 b3", 4),
+        progress(60, 950, 6, 1),
+    )
+    assert [(fault.kind, len(fault.parts)) for fault in found.faults] == [("total loss", 2)] * 2

@@ -158,6 +158,7 @@ def phases(watch: Watch) -> None:
     watch.follow(manager, model)
     for last in (1, FOREVER):
         for step in manager.steps(FOREVER):
+            manager.seed(step)
             optimizer.zero_grad()
             watch.loss(net, torch.rand(BATCH, 3)).backward()
             optimizer.step()

@@ -274,7 +274,9 @@ def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_
         with pytest.raises(Crash), managers:
             start()
     assert stored(tmp_path / "stored") == [1]
-    resumed = start()
+    trained = []  # Lightning and the Trainer restore the model's own list of its samples.
+    monkeypatch.setattr(Net, "forward", lambda net, rows: trained.append(rows.tolist()) or forward(net, rows))
+    resumed = start() | {"samples": trained}
     assert resumed in [{**expected, "samples": expected["samples"][step:]} for step in (9, 10, 11)]
 
 

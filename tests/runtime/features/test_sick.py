@@ -19,6 +19,7 @@ from ftkit.dashboard.job import read
 from ftkit.dashboard.status import report
 from ftkit.dashboard.text import render
 from ftkit.errors import ReplicaSick, StepFailed
+from ftkit.manager import refusals_of
 from tests.algorithms.conftest import Replicas
 
 pytestmark = pytest.mark.slow
@@ -274,6 +275,7 @@ def test_torchs_scaler_skips_an_overflow_in_the_first_step(replicas: Replicas) -
     """ftkit notices that scaler only after it has averaged zeros in place of the overflow."""
 
     def run(manager: ftkit.Manager, i: int) -> tuple[float, float]:
+        refusals_of(manager).follows_torchft = True  # Any other program is refused for that scaler.
         model = net()
         model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
