@@ -76,8 +76,8 @@ def frozen_parameters(parts: Sequence[object]) -> Iterator[Tensor]:
     for optimizer in (part for part in parts if isinstance(part, torch.optim.Optimizer)):
         # A GAN may freeze all until their turn.
         own = parameters_of(optimizer)
-        state = optimizer.state
-        trained.update([p for p in own if p.requires_grad or state.get(p)] or own)
+        # A joiner that reads `state` waits for its moments, so only a frozen parameter may cause that.
+        trained.update([p for p in own if p.requires_grad or optimizer.state.get(p)] or own)
     shapes = Counter(p.shape for p in trained if not is_lazy(p))
     for model in (part for part in parts if isinstance(part, nn.Module)):
         frozen = [p for p in model.parameters() if not (p.requires_grad or p in trained or is_lazy(p))]

@@ -192,7 +192,8 @@ def compiled(watch: Watch) -> None:
     watch.follow(manager, model)
     net = ftkit.DistributedDataParallel(manager, torch.compile(nn.Sequential(model, nn.Tanh()), backend=slow))
     optimizer = ftkit.Optimizer(manager, inner)
-    for _ in manager.steps(FOREVER):
+    for step in manager.steps(FOREVER):
+        manager.seed(step)
         optimizer.zero_grad()
         net(torch.rand(BATCH, 3)).sum().backward()
         optimizer.step()
