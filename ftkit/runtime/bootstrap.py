@@ -346,6 +346,8 @@ class Bootstrap:
             if not has_answer():
                 raise QuorumTimeout(f"could not join within quorum_timeout: {mailbox.waiting}")
         if isinstance(mailbox.fatal, Overtaken):
+            # The keeper exits now, but loading the finished training's result needs the job's size.
+            self._planned_replicas = self._planned_replicas or self._settings.planned_replicas
             self.training.end()
         mailbox.check()
         welcome = mailbox.welcome

@@ -247,6 +247,8 @@ def net():
 """
 TWO_TRAININGS = """
 for name in ("first", "second"):
+    if sys.argv[1] == "overtaken" and name == "first" and pathlib.Path("killed").exists():
+        time.sleep(5)  # The peer begins the second training meanwhile.
     model = net()
     with ftkit.Manager() as manager:
         replica, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=1.0))
@@ -258,7 +260,7 @@ for name in ("first", "second"):
             save(name, model.weight)
         while name == "first" and sys.argv[1] == "inside" and not pathlib.Path("killed").exists():
             time.sleep(0.01)
-    if sys.argv[1] == "outside" and manager.writer:
+    if sys.argv[1] != "inside" and manager.writer:
         save(name, model.weight)
 """
 
@@ -269,6 +271,7 @@ for name in ("first", "second"):
         case("inside", (), True),
         case("inside", STORES, True),
         case("outside", STORES, True, is_slow=True),
+        case("overtaken", STORES, True, is_slow=True),
         case("outside", (), False),
     ],
 )
