@@ -48,7 +48,8 @@ function figure(id, title, value, words, worries) {
 function figures() {
   const {num_steps, epoch, num_epochs} = board.course || {};
   const ofSteps = num_steps && board.step !== null ? ` of ${num_steps}` : "";
-  const isShort = board.num_training < board.expected_replicas && !board.has_ended;
+  const training = board.health === "stalled" ? 0 : board.num_training;
+  const isShort = training < board.expected_replicas && !board.has_ended;
   const etcd = board.etcd_bytes < board.etcd_quota_bytes / 2 || board.etcd_bytes === null ? [] : [figure("etcd", "etcd database",
     percent(board.etcd_bytes / board.etcd_quota_bytes), `${size(board.etcd_bytes)} of ${size(board.etcd_quota_bytes)}`,
     board.warnings.length)];
@@ -58,8 +59,8 @@ function figures() {
     ...(board.left_s === null ? [] : [figure("left", "Time left", duration(board.left_s), "at the current rate")]),
     figure("speed", `${board.local ? "Rounds" : "Steps"} per second`, known(board.steps_per_s, perSecond),
       board.steps_per_s ? `${short(1 / board.steps_per_s)} per ${unit()}` : "", board.health === "stalled"),
-    figure("size", "Replicas training", `${board.num_training} of ${board.expected_replicas}`,
-      `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}${board.hosts && `\n${board.hosts}`}`, isShort),
+    figure("size", "Replicas training", `${training} of ${board.expected_replicas}`,
+      board.has_ended ? "" : `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}${board.hosts && `\n${board.hosts}`}`, isShort),
     ...checkpoint(),
     ...etcd,
   ];

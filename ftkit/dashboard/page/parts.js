@@ -173,7 +173,7 @@ function goodput(totals) {
   const parts = [["productive", productive_s], ...Object.entries(lost_s), ["idle", idle_s]].filter(([, seconds]) => seconds >= 0.05);
   return [h("div", {className: "share"}, h("b", {}, percent(ratio)), bar(parts, "")),
     h("div", {}, parts.map(([name, seconds]) => legend(name, `${USES[name] || name} ${duration(seconds)}`))),
-    ...(trained_share == null ? [] : [h("p", {}, `The steps trained ${percent(trained_share)} of their planned batches.`)])];
+    ...(trained_share == null || trained_share === 1 ? [] : [h("p", {}, `The steps trained ${percent(trained_share)} of their planned batches.`)])];
 }
 
 function moments(all) {
