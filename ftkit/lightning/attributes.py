@@ -9,6 +9,7 @@ from typing import Any
 from torch.utils.data import Dataset
 
 from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
+from ftkit.loop.iterations import is_undone
 from ftkit.manager import adapter_interface
 from ftkit.preparation.attribute_data import ChangedData
 from ftkit.preparation.attributes import LAYER, ChangedAttributes, layers_of
@@ -45,6 +46,14 @@ def _owners(trainer: Any, *declared: object) -> Iterator[tuple[str, Any]]:
             owners |= walk({f"callback{number} {type(callback).__name__}": callback}, declared=declared)
     owners |= layers_of(module)
     return ((name, owner) for name, owner in owners.items() if hasattr(owner, "__dict__"))
+
+
+def stateful_objects(trainer: Any) -> list[Any]:
+    """Return the module, and each object with a `state_dict` that it or a script's callback holds."""
+    module = trainer.lightning_module
+    owners = [module, *(one for one in trainer.callbacks if not is_from_lightning(one))]
+    held = (one for owner in owners for one in vars(owner).values())
+    return [module, *(one for one in held if hasattr(type(one), "load_state_dict") and is_undone(one))]
 
 
 def _datasets_in(path: str, holder: Any) -> Iterator[tuple[str, Any]]:

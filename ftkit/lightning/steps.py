@@ -28,6 +28,7 @@ from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates, save_counters
 from ftkit.lightning.state import SharedState
+from ftkit.loop.body import Body
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, passes_of
@@ -57,6 +58,7 @@ class Steps(CommonStrategy):
     iterations: Iterations
     _replica: Replica | None
     _shared: SharedState
+    _body: Body
     part_batch: Sequence[Any] = ()
     """While `training_step` runs for a part of `planned_batch`, this holds the part's batch."""
 
@@ -121,7 +123,7 @@ class Steps(CommonStrategy):
             self._metrics_before = save_totals(self._torchmetrics, inside.logged_totals(module.trainer))
             if (runner := self.loaders.runner) is not None:
                 self._metrics_before.add(runner.logs.save_entries(), runner.logs.load_entries)
-            self.iterations.begin(partial(self._take_back, save_counters(module.trainer, is_counted=True)))
+            self._begin_attempt(save_counters(module.trainer, is_counted=True))
         elif batch_idx == 0:
             self.iterations.keep()  # Lightning cannot return to the step's batches in the previous epoch.
         self._num_batches += 1
@@ -259,10 +261,20 @@ class Steps(CommonStrategy):
 
     # -- repeating a step ------------------------------------------------------------------------------
 
+    def _begin_attempt(self, counters: Savepoint) -> None:
+        """Begin an iteration. A repeat skips the hooks between two batches, so their changes must stay."""
+        self.iterations.begin(partial(self._take_back, counters))
+        module = self.lightning_module
+        if module.automatic_optimization and module.trainer.accumulate_grad_batches == 1:
+            self._body.begin()
+        else:
+            self._body.end()
+
     def _take_back(self, counters: Savepoint) -> None:
         """Undo Lightning's part of an iteration. A heal or a checkpoint may need that between two updates."""
         counters.restore()
         self._metrics_before.restore()
+        self._body.restore()
 
     def _end_attempt(self) -> None:
         """Undo an iteration that has failed or does not count."""
@@ -285,7 +297,7 @@ class Steps(CommonStrategy):
             self._fit_manager.start_step()
         batch = inside.draw_batch(trainer)
         if not self._num_batches:
-            self.iterations.begin(partial(self._take_back, save_counters(trainer, is_counted=False)))
+            self._begin_attempt(save_counters(trainer, is_counted=False))
         self._num_batches += 1
         count_batches(trainer, begun=1)
         return inside.step_arguments(trainer, batch)

@@ -14,6 +14,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.data.proxy import patched
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
+from ftkit.lightning.attributes import stateful_objects
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.collectives import StrategyCollectives
 from ftkit.lightning.loaders import TrainingLoaders, plan_estimate, whole
@@ -130,6 +131,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         loops_of(manager).declare_trainer(partial(reach_of, trainer))
         self.iterations = loops_of(manager).iterations
         self.iterations.cover(adapter_interface(manager), self._updated_parts)
+        self._body = loops_of(manager).follow_attempts(partial(stateful_objects, trainer))
         adapter_interface(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:

@@ -6,7 +6,7 @@ everything in a step whose count is a power of two. They are then copied at the 
 that a probe sees for the first time stays, because it may be an initialization that the script makes once.
 
 Some tensors get only a sketch, because a copy would take too long: the large weights that the script is not
-known to write to, and whatever exceeds `START_BYTES` at the start of a step. If a failed step has changed one
+known to write to, and whatever exceeds both limits at the start of a step. If a failed step has changed one
 of them, this replica gives up its state, and heals or resumes.
 """
 
@@ -37,6 +37,8 @@ from ftkit.runtime.step.training_step import TrainingStep
 
 START_BYTES = 64 << 20
 """How much is copied at the start of a step. These copies stay on their devices, so that nothing waits."""
+HOST_BYTES = 1 << 30
+"""How much more is then copied to host memory, for which the step waits."""
 TRAINED_BYTES = 16 << 20
 """How much of the trained weights is copied although the script is not known to write to them."""
 _OWN_RULES = (torch.optim.Optimizer, torch.amp.GradScaler, Dataset, RandomGenerator)
@@ -81,8 +83,9 @@ class Body(Feature):
 
     in_local_training = False  # A step between two rounds cannot fail.
 
-    def __init__(self, step: TrainingStep, parts: Callable[[], list[Any]]) -> None:
-        """`parts` returns the prepared objects and those in `state`, without loaders and the small state."""
+    def __init__(self, step: TrainingStep, parts: Callable[[], list[Any]], *, has_rest: bool = True) -> None:
+        """`parts` returns the objects to restore. `has_rest` is False if a failed vote ends the body."""
+        self._has_rest = has_rest
         self._step = step
         self._parts = parts
         self._count = 0
@@ -112,12 +115,14 @@ class Body(Feature):
         if features.using(Feature.on_abort)[-1] is not self:  # A copy must include what the others undo.
             features.remove(self)
             features.add(self)
-        room = START_BYTES
+        room = {False: START_BYTES, True: HOST_BYTES}
         for entry in self._early.values():
             value = entry.save()
             size = sum(tensor.nbytes for tensor in _tensors(value))
-            self._start.append(_Kept(entry, value, Savepoint() if size <= room else None))
-            room -= size if size <= room else 0
+            on_host = size > room[False]
+            fits = size <= room[on_host]
+            self._start.append(_Kept(entry, value, Savepoint(on_host=on_host) if fits else None))
+            room[on_host] -= size * fits
         if self._is_probe:
             new = (entry for entry, _ in self._entries() if entry.key not in self._early)
             self._probed = [_Kept(one, one.save(), None) for one in new]
@@ -152,14 +157,16 @@ class Body(Feature):
         """Keep what the body has done."""
         was_probe = self._is_probe
         self.end()
-        if was_probe:
+        if was_probe and self._has_rest:
             self._update = [_Kept(one, one.save(), None) for one, is_large in self._entries() if is_large]
 
     on_give_up = end
 
     def on_abort(self) -> None:
         """Copy the objects before the rest of the body runs."""
-        if self._is_open and self._failure is None:
+        if not self._has_rest:
+            self._failure = []
+        elif self._is_open and self._failure is None:
             self._copy_all()
 
     def _copy_all(self) -> None:

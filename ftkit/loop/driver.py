@@ -27,6 +27,7 @@ from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.random_streams import RandomStreams
+from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.survivors import Survivors
 from ftkit.runtime.step.training_step import TrainingStep
@@ -257,6 +258,17 @@ class Loops(Feature):
         """Record that a Trainer joins before it checks its limits, so that a resume need discard no step."""
         self.reach = reach
         self._watch.is_managed = True
+
+    def follow_attempts(self, parts: Callable[[], list[Any]]) -> Body:
+        """Return what restores these objects and those in `state`, for a Trainer that repeats its steps."""
+
+        def restored() -> list[Any]:
+            named = self._state.objects.by_name.values()
+            return [*parts(), *(one for one in named if is_undone(one) or isinstance(one, PlainDict))]
+
+        body = Body(self._step, restored, has_rest=False)
+        self._step.quorums.features.add(body)
+        return body
 
     def adopt_end(self) -> None:
         """Record that a Trainer's peers have sent their final state, and run no further collective."""

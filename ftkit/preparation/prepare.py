@@ -55,8 +55,8 @@ _OWN_METRIC = (
 )
 _HOLDER = (
     "ftkit.prepare cannot take a {holder}, but that object holds {kind}. Prepare that part with "
-    "`holder.{name} = ftkit.prepare(manager, holder.{name})`. If the {holder} has further state, also pass "
-    "it as Manager(state=...)"
+    "`holder.{name} = ftkit.prepare(manager, holder.{name})`, unless it is prepared already. Pass the "
+    "{holder} itself to Manager(state=...) or manager.register_state if it has further state"
 )
 
 _PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.WeakKeyDictionary()

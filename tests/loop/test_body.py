@@ -143,8 +143,15 @@ def test_large_weights_that_the_script_always_changes_are_restored(monkeypatch):
     torch.testing.assert_close(found, Script().plain(decay, False), rtol=0, atol=0)
 
 
+def test_what_does_not_fit_on_the_device_is_copied_to_the_host(monkeypatch):
+    expected = Script().with_faults(follow, True, [4])
+    monkeypatch.setattr(body, "START_BYTES", 0)
+    torch.testing.assert_close(Script().with_faults(follow, True, [4]), expected, rtol=0, atol=0)
+
+
 def test_a_replica_gives_up_a_state_that_it_cannot_restore(monkeypatch):
     monkeypatch.setattr(body, "START_BYTES", 0)
+    monkeypatch.setattr(body, "HOST_BYTES", 0)
     with pytest.raises(FtkitError, match="must restart"):
         Script().with_faults(follow, True, [4])
 

@@ -177,6 +177,34 @@ def stream_that_the_script_has_split(run):
     return fit(run, Module(), loader_of(run, Stream(ROWS[run.index :: run.size])))
 
 
+class Average:
+    def __init__(self):
+        self.state = {"total": torch.zeros((), dtype=torch.float64), "count": 0}
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = dict(state)
+
+
+@situation(kind="loaders", moment="in_backward")
+def average_that_is_updated_before_zero_grad(run):
+    """The hook precedes the vote, so it runs again in a repeated step."""
+
+    class Averaging(Module):
+        def on_before_zero_grad(self, optimizer):
+            weight = next(self.parameters()).detach()
+            self.average.state["total"].lerp_(
+                getattr(weight, "full_tensor", lambda: weight)().sum().double(), 0.2
+            )
+            self.average.state["count"] += 1
+
+    module = Averaging()
+    module.average = Average()
+    return fit(run, module) | module.average.state
+
+
 class Curriculum(torch.utils.data.Dataset):
     offset = 0
 
