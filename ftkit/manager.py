@@ -965,9 +965,9 @@ def _follow_loops(engine: Engine) -> Loops:
         lone_exit,
         engine.random_streams,
         engine.survivors,
+        engine.meter,
     )
     engine.step.quorums.features.add(loops, after=engine.meter)
-    engine.meter.reach = lambda: loops.reach()
     return loops
 
 

@@ -26,6 +26,7 @@ from ftkit.process.exit_code import has_crashed
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.registry import StateRegistry
@@ -104,6 +105,7 @@ class Loops(Feature):
         lone_exit: LoneExit,
         streams: RandomStreams,
         survivors: Survivors,
+        meter: Meter,
     ) -> None:
         self.script = script
         self._driver = driver
@@ -141,8 +143,7 @@ class Loops(Feature):
         self._has_steps = self._read_before_join = self._saved_after_break = False
         self._has_scheduler = self._has_plain_loop = False
         self._warned: set[str] = set()
-        self.reach: Callable[[], Reach | None] = lambda: None
-        """Returns how far the outermost loop has come, if it has declared its end."""
+        self._meter = meter
         self._share_done = 0.0
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         state.before_save.insert(0, self._take_back_batch)
@@ -256,7 +257,7 @@ class Loops(Feature):
 
     def declare_trainer(self, reach: Callable[[], Reach | None]) -> None:
         """Record that a Trainer joins before it checks its limits, so that a resume need discard no step."""
-        self.reach = reach
+        self._meter.follow(reach)
         self._watch.is_managed = True
 
     def follow_attempts(self, parts: Callable[[], list[Any]]) -> Body:
@@ -334,7 +335,7 @@ class Loops(Feature):
         self._watch.is_managed = True
         self._has_steps |= kind == "steps"
         if is_outermost:
-            self.reach = partial(self._reach, kind, limit, position)
+            self._meter.follow(partial(self._reach, kind, limit, position))
             self._lone_exit.close()
             self._tail_numbers = {}  # A tail that has left its loop must not be replayed.
             self._carry_out(script.approach_loop())

@@ -21,13 +21,14 @@ from ftkit.dashboard.server import DashboardServer
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
+from tests.cli.conftest import start
 from tests.conftest import wait_until
 from tests.dashboard import logs
-from tests.dashboard.test_real_jobs import real, start
 from tests.deploy.programs import TOOLS, from_conda, from_debian
 from tests.runtime.conftest import cluster
 from tests.support.board import entries, running
 from tests.support.metrics import ROOT, every_metric
+from tests.support.watched_job import real
 
 __all__ = ["cluster", "real", "start"]
 pytestmark = pytest.mark.deploy

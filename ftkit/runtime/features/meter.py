@@ -121,9 +121,12 @@ class Meter(Feature):
         self._committed_at = self._report_at = 0.0
         self._sent: list[int] = []
         """The times that this rank has added to the latest vote."""
-        self.reach: Callable[[], Reach | None] = lambda: None
-        """Returns how far the script's loop has come, if it has declared its end."""
+        self._reach: Callable[[], Reach | None] | None = None
         self._course = CourseWatch()
+
+    def follow(self, reach: Callable[[], Reach | None]) -> None:
+        """Take the function that returns how far the script's outermost loop has come."""
+        self._reach = reach
 
     def train_locally(self, *, holds_up: bool) -> None:
         """Prepare the meter for LocalSGD or DiLoCo.
@@ -388,7 +391,7 @@ class Meter(Feature):
         self._catch_up()
         self._report_at = self._committed_at + REPORT_S
         if self._settings.group_rank == 0 and self._steps:
-            if is_vote and (reach := self.reach()) is not None:
+            if is_vote and self._reach and (reach := self._reach()) is not None:
                 self._course.add(self._quorums.rank.version.step, reach)
             named = self._detector.named.items()
             times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
