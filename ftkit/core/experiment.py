@@ -27,6 +27,8 @@ IN_EARLIER_TRAINING = "to finish the previous training run"
 """The end of the reason for which a replica waits before its script's next training."""
 REVISION = 2
 """The revision of the way in which an identity is computed. ftkit 0.8 has 0, and ftkit 0.9 has 1."""
+SPECIAL = "special "
+"""The prefix of a tokenizer's special token in a declaration. It is no secret, so it is stored as text."""
 _SLOW = "slow "
 _SLOW_ROUNDS = 600_000
 _MOST_NAMED = 5
@@ -322,7 +324,7 @@ def _other_options(ours: Experiment, theirs: Experiment) -> list[str]:
 def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
     if ours.config is not None or theirs.config is not None:
         if ours.training == theirs.training:
-            return other_keys(ours.config, theirs.config)
+            return other_keys(_as_stored_by(theirs.revision, ours.config), theirs.config)
         # A restarted script runs from the top, and reaches the other's training later.
         return ["the config of its first training"] * (ours.first_config != theirs.first_config)
     if ours.former is not None and not theirs.revision:  # Only a slow hash is the same in both revisions.
@@ -335,6 +337,14 @@ def _other_facts(ours: Experiment, theirs: Experiment) -> list[str]:
     # A file that only one of them has may be the script's output.
     files = (name for name, own in ours.files.items() if not _is_same_file(own, theirs.files.get(name, own)))
     return found + [f"the file {name}" for name in files]
+
+
+def _as_stored_by(revision: int, config: Declaration | None) -> Declaration | None:
+    """Earlier releases have stored a slow hash for each special token."""
+    if config is None or revision >= REVISION:
+        return config
+    tokens = {key: one.removeprefix(SPECIAL) for key, one in config.hashes.items() if one.startswith(SPECIAL)}
+    return replace(config, hashes=config.hashes | {key: slow_hash(key, repr(tokens[key])) for key in tokens})
 
 
 def _is_same_file(own: str, other: str) -> bool:

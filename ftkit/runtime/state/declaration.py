@@ -14,8 +14,8 @@ import inspect
 import math
 import numbers
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from types import SimpleNamespace
 from uuid import UUID
@@ -25,7 +25,7 @@ import torch
 
 from ftkit.config.secrecy import is_credential, stored_hash, without_renewable
 from ftkit.core.declaration import CLASS, Declaration, is_excluded
-from ftkit.core.experiment import short_hash
+from ftkit.core.experiment import SPECIAL, short_hash
 from ftkit.errors import ConfigError
 
 _MOST_KEYS = 2000
@@ -34,6 +34,8 @@ _LONGEST = 1 << 22
 """The limit for the characters or items of one value, each of which is searched for secrets."""
 _SHORT = 5
 """The length up to which no hash could protect a value, so that `key_dim=64` need not wait for a slow one."""
+_SPECIAL_TOKEN = re.compile(r"<\|[\w .-]{1,40}\|>|</?[a-z_]{1,24}\d{0,4}>|\[[A-Z_]{2,12}\]")
+"""The usual forms of a tokenizer's special tokens. A config may have dozens, too many for the slow hash."""
 _PRINTED = (bytes, range, Decimal, UUID, torch.dtype, torch.device, np.dtype, numbers.Complex)
 _TIMES = (datetime.date, datetime.time, datetime.timedelta)
 """These kinds, and those in `_PRINTED`, have a text that says everything about their value."""
@@ -67,8 +69,7 @@ def declare(config: object, exclude_keys: Iterable[str]) -> Declaration | None:
             f"config has {len(found)} keys, but the limit is {_MOST_KEYS}; name its largest parts in "
             "config_exclude_keys, or replace them with a hash"
         )
-    with ThreadPoolExecutor() as pool:  # Each special token of a tokenizer gets a slow hash.
-        hashes = dict(pool.map(lambda key: (key, _hash(key, found[key])), sorted(found)))
+    hashes = {key: _hash(key, values) for key, values in sorted(found.items())}
     return Declaration(hashes, excluded, tuple(sorted(attributes)))
 
 
@@ -164,4 +165,8 @@ class _Incomparable(Exception):
 
 def _hash(key: str, values: list[object]) -> str:
     value = values[0] if len(values) == 1 else sorted(values, key=repr)
-    return short_hash(value) if len(repr(value)) <= _SHORT else stored_hash(key, value)
+    if len(repr(value)) <= _SHORT:
+        return short_hash(value)
+    if key.endswith("_token") and isinstance(value, str) and _SPECIAL_TOKEN.fullmatch(value):
+        return SPECIAL + value
+    return stored_hash(key, value)

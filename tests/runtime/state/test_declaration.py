@@ -18,7 +18,15 @@ from omegaconf import OmegaConf
 import ftkit
 from ftkit.config import Settings
 from ftkit.core.declaration import Declaration, other_keys
-from ftkit.core.experiment import for_checkpoint, judge_checkpoint, short_hash
+from ftkit.core.experiment import (
+    REVISION,
+    Experiment,
+    difference,
+    for_checkpoint,
+    judge_checkpoint,
+    short_hash,
+    slow_hash,
+)
 from ftkit.errors import CheckpointDirInUse, ConfigError
 from ftkit.runtime.experiment import own_experiment
 from ftkit.runtime.state.declaration import declare
@@ -221,3 +229,15 @@ def test_a_process_that_trains_alone_resumes_only_its_own_declaration(job, tmp_p
 def test_a_huge_value_is_refused_by_its_key_without_being_read(make):
     with pytest.raises(ConfigError, match=r"the key data\.text .* more than 4,194,304"):
         declare({"data": {"text": make()}}, ())
+
+
+def test_special_tokens_need_no_slow_hash_and_still_match_those_of_release_0_9():
+    tokens = {"eos_token": "<|endoftext|>", "cls_token": "[CLS]", "mask_token": "<extra_id_0>"}
+    before = slow_hash.cache_info()
+    ours = Experiment(replica_id="a", revision=REVISION, config=declare(tokens, ()))
+    assert slow_hash.cache_info() == before
+    old = Declaration({key: slow_hash(key, repr(value)) for key, value in tokens.items()})
+    assert not difference(ours, Experiment(replica_id="a", revision=1, config=old))
+    old.hashes["cls_token"] = slow_hash("cls_token", "'<cls>'")
+    assert "cls_token" in difference(ours, Experiment(replica_id="a", revision=1, config=old))
+    assert "Tr0ub4dor" not in repr(declare({"bot_token": "<Tr0ub4dor3>", "token": "[CLS]"}, ()))
