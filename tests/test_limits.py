@@ -50,5 +50,5 @@ def test_input_beyond_a_limit_is_refused(etcd_url, code, error):
 
 def test_each_row_of_the_table_has_a_case():
     text = (Path(__file__).parents[1] / "docs/errors.md").read_text()
-    rows = re.findall(r"(?m)^\| (.*?) \|", text.partition("### Limits on sizes")[2].partition("###")[0])[2:]
+    rows = re.findall(r"(?m)^\| (.*?) \|", text.partition("## Limits on sizes")[2].partition("##")[0])[2:]
     assert [row[: len(name)] for row, name in zip(rows, CASES, strict=True)] == [*CASES]

@@ -91,15 +91,16 @@ class JobFeed(Closing):
 
     def _measure_etcd(self) -> None:
         """Periodically read etcd's size, alarms and other jobs. A read takes long while etcd is down."""
+        board = self._board
         with Etcd(self._etcd.settings) as etcd:  # A failed request must not replace the watch's connection.
             while not self._closed.is_set():
                 space = read_space(etcd)
                 self._space = (
                     replace(self._space, alarms=space.alarms) if self._space and not space.size else space
                 )
-                if not self._board.timeline.known:
+                if not board.timeline.known:
                     with suppress(EtcdError):  # The watch reports an outage.
-                        self._board.others = other_jobs(etcd, self.job)
+                        board.others = other_jobs(etcd, self.job)
                 self._closed.wait(WATCH_S)
 
     # -- the watch's thread ------------------------------------------------------------------------

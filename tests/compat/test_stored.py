@@ -143,7 +143,9 @@ def test_an_event_log_tells_what_it_told_in_the_release_that_wrote_it(stored, ca
     assert [fault["kind"] for fault in now["faults"]] == ["exception", "crash"]
     assert now["faults"][0]["cost_s"] == sum(fault["cost_s"] for fault in then["faults"]) > 0
     for old, new in zip([f for f in then["faults"] if f["replica"]], now["faults"], strict=True):
-        assert all(new[field] == old[field] for field in old.keys() - {"cost_s"})
+        assert all(new[field] == old[field] for field in old.keys() - {"cost_s", "remarks"})
+        remarks = [one for one in new["remarks"] if "resumed from step" not in one]
+        assert remarks == old.get("remarks", remarks)  # The first release has written none.
 
 
 def test_each_kind_of_checkpoint_is_stored():

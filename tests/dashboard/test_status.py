@@ -292,4 +292,6 @@ def test_a_lone_group_shows_its_snapshots_and_hosts_and_is_not_stopped_while_it_
     shown = describe(found)
     assert (shown.state, shown.hosts) == ("waiting", "1 of 2 nodes, 0 spare hosts")
     places.clear()
+    assert describe(found).state == "stalled", "its keeper still reports"
+    found.stats.clear()
     assert describe(found).state == "empty"

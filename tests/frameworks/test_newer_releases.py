@@ -39,10 +39,14 @@ def unchecked(project, used):
 
 
 @pytest.mark.parametrize(
-    "file", ["../transport/torch_inside.py", *sorted(DEDICATED - {"portcheck/torch_inside.py"})]
+    "file",
+    [
+        "../transport/torch_inside.py",
+        *sorted(DEDICATED - {"portcheck/torch_inside.py", "checkpoint/s3fs_inside.py"}),
+    ],
 )
 def test_each_private_name_of_torch_that_a_training_uses_is_checked(file):
-    """The port check is a tool, whose names must not refuse a training."""
+    """The port check is a tool, whose names must not refuse a training. s3fs is no part of torch."""
     assert not unchecked("torch", " ".join(private_uses((FTKIT / file).read_text(encoding="utf-8"))))
 
 
