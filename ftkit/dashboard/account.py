@@ -229,6 +229,7 @@ class _Story:
         self._is_etcd_down = False
         self._losses: list[tuple[FaultEntry, list[tuple[str, str]]]] = []
         """Each total loss of several replicas, with the members of its last quorum."""
+        self._thawed_at: dict[tuple[str, str], float] = {}
         self._resumes: list[tuple[FaultEntry, str]] = []
         self._unresumed: tuple[FaultEntry, bool] | None = None
         """The total loss until the job has a state again, and whether an exit has recorded its step."""
@@ -423,6 +424,8 @@ class _Story:
 
     def _recover(self, event: Event) -> None:
         trouble = self._open.pop((event.replica, event.incarnation), None)
+        if trouble is not None and trouble.kind == "frozen":
+            self._thawed_at[event.replica, event.incarnation] = event.time
         if trouble is not None and trouble.kind == "etcd":
             trouble.remarks = [f"it lasted {event.time - trouble.time:.0f} s"]
             self._is_etcd_down = False
@@ -473,6 +476,8 @@ class _Story:
             return
         trouble = self._open.get(who)
         is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time
+        if is_alive and quorum.time < self._thawed_at.get(who, -math.inf) + _TOGETHER_S:
+            return  # A peer has recovered from the same freeze a little sooner.
         is_stuck = trouble and trouble.kind in _STUCK and (quorum.step is not None or self._most_members == 1)
         if is_stuck or (is_alive and (trouble or who not in self._settled.items())):
             return

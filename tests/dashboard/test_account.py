@@ -320,3 +320,9 @@ def test_a_total_loss_before_the_first_report_after_a_resume_is_one_fault() -> N
         progress(60, 950, 6, 1),
     )
     assert [(fault.kind, len(fault.parts)) for fault in found.faults] == [("total loss", 2)] * 2
+
+
+def test_a_replica_that_thaws_just_after_its_peer_has_only_one_fault() -> None:
+    frozen = own(11, "frozen", "a1"), own(11, "frozen", "b1"), own(30, "back", "a1"), own(30.1, "back", "b1")
+    found = told(*frozen, quorum(30.2, 2, "a1", 10), quorum(30.5, 3, "a1 b1", 11, planned=True))
+    assert [(fault.replica, fault.kind) for fault in found.faults] == [("a", "frozen"), ("b", "frozen")]
