@@ -106,7 +106,7 @@ def test_the_health_route_and_the_metrics_report_an_etcd_outage(own_etcd):
             lambda: ("ftkit_etcd_database_size_bytes",) in series(ask(server, "/metrics")[2]), "the size"
         )
         status, _, body = ask(server, "/healthz")
-        assert (status, json.loads(body)["health"]) == (200, "waiting")
+        assert (status, json.loads(body)["health"]) == (200, "unknown"), "there is no such job"
         own_etcd.stop()
         eventually(lambda: ask(server, "/healthz")[0] == 503, "the outage")
         assert series(ask(server, "/metrics")[2])["ftkit_etcd_up",] == 0

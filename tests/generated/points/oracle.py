@@ -82,6 +82,7 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
     """Require that no sample gets ahead of another by more than one pass, and that each epoch is complete."""
     wanted = [n for n in range(shape.samples) if not (shape.poisoned and n // BATCH == POISON // BATCH)]
     uses = Counter(dict.fromkeys(wanted, 0))
+    complete = set()
     full, is_owed = (4 if shape.body == "accumulate" else 2) * BATCH, False
     for number, updates in enumerate(iterations):
         if shape.loader == "renewed" and number and iterations[number - 1][0].epoch != updates[0].epoch:
@@ -94,11 +95,17 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
         is_even = most - least <= 1 or is_owed
         _require(is_even, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
         is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
+        if is_last and least == most == (1 if shape.loader == "renewed" else epoch + 1):
+            complete.add(epoch)
         if is_last and not _has_fixed_length(shape):
             is_whole = least == most == epoch + 1
             _require(is_whole, f"samples: after epoch {epoch}, their uses are {[*uses.values()]}")
     epochs = [updates[0].epoch for updates in iterations]
     planned = [n * EPOCHS // shape.iterations * (shape.loop == "epochs") for n in range(shape.iterations)]
+    if shape.poisoned and shape.loop == "epochs":  # A skipped batch lets an epoch end early with its data.
+        for epoch in complete:
+            if epochs.count(epoch) == planned.count(epoch) - 1:
+                planned.remove(epoch)
     is_right = epochs == planned if _has_fixed_length(shape) else set(epochs) == set(planned)
     _require(is_right and epochs == sorted(epochs), f"epochs: the iterations are in the epochs {epochs}")
 
