@@ -100,7 +100,7 @@ class SchedulerCheck(Feature):
             return
         for scheduler in due:
             own = scheduler.state_dict()
-            if any(_holds(part, own) for part in saved):
+            if self._state.is_saved_by_framework(scheduler) or any(_holds(part, own) for part in saved):
                 continue
             if self._uses[scheduler].is_refused:
                 raise ConfigError(_UNDECLARED % type(scheduler).__name__)

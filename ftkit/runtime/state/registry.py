@@ -120,6 +120,7 @@ class StateRegistry:
         self.rewind = Rewind(self.script_parts, self._of_trained_models)
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
+        self._saved_schedulers: Callable[[], Iterable[object]] = tuple
         self.tuning = Tuning()
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
@@ -510,6 +511,11 @@ class StateRegistry:
     ) -> None:
         """Declare the schedulers that a framework saves within its own part; see `Tuning.follow`."""
         self.tuning.follow(schedulers, will_load_again)
+        self._saved_schedulers = schedulers
+
+    def is_saved_by_framework(self, scheduler: object) -> bool:
+        """Return whether a framework has declared this scheduler. Its saved copy may lag after a heal."""
+        return any(one is scheduler for one in self._saved_schedulers())
 
     def settle_tuning(self) -> None:
         """Apply the changed hyperparameters that have waited for a framework to load its state again."""
