@@ -74,7 +74,8 @@ class LibraryCheck(Feature):
 
     def on_vote(self) -> None:
         """Check the models once, and the loader as soon as it has yielded a batch since the join."""
-        if self._has_seen_loader or self.step.num_replicas() < 2:
+        # A step that does not count gets its example from the undivided loader.
+        if self._has_seen_loader or self.step.is_uncounted or self.step.num_replicas() < 2:
             return
         if not self._has_seen_models:
             self._has_seen_models = True
