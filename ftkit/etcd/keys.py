@@ -172,6 +172,7 @@ class JobKeys:
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
         self.storage = self.prefix + "storage"  # No keeper watches this key either.
         self.trained = self.prefix + "trained/"  # It sorts after the keys that the dashboard reads.
+        self.training = self.prefix + "training"
 
     @property
     def token(self) -> str | None:

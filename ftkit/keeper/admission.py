@@ -45,11 +45,11 @@ A larger layout is omitted. The fingerprint still detects a different model.
 class Admitted(NamedTuple):
     """A confirmation that a replica group may join the job.
 
-    `revision` is the etcd revision of the job's config that the group was checked against. `token` is the
-    secret that the job's members share.
+    The group may register only while `conditions` hold, which name the keys that it was checked against.
+    `token` is the secret that the job's members share.
     """
 
-    revision: int
+    conditions: tuple[Unchanged, ...]
     token: str
     doubt: str = ""
     """The warning for a group that joins although it may be another experiment."""
@@ -189,12 +189,17 @@ class Admission:
             KeeperError: the group was declared dead while it had no keeper.
             EtcdError: etcd is currently unusable.
         """
+        turn: Unchanged | str | None = None
         if not self.is_member:
             if self._takeover is not None:
                 self._check_alive()
-            elif self._training is not None and (busy := self._in_earlier_training(self._training)):
-                return f"waiting for {busy} {IN_EARLIER_TRAINING}"
+            elif self._training is not None:
+                turn = self._take_turn(self._training)
+        if isinstance(turn, str):
+            return f"waiting for {turn} {IN_EARLIER_TRAINING}"
         admitted = self._agree_on_config()
+        if turn is not None:
+            admitted = admitted._replace(conditions=(*admitted.conditions, turn))
         if self._experiments is None:
             return admitted
         return self._experiments.compare() or admitted._replace(doubt=self._experiments.doubt)
@@ -212,7 +217,7 @@ class Admission:
                 differs = None if self.is_member else difference(self._config, theirs)
                 if differs is None:
                     self._config = theirs
-                    return Admitted(kv.mod_revision, token)
+                    return Admitted((Unchanged(kv.key, kv.mod_revision),), token)
                 if self._others():
                     if self._etcd.get(self._keys.config) != kv:  # That member has just replaced the config.
                         continue
@@ -223,7 +228,7 @@ class Admission:
                 [Put(self._keys.config, encode(self._config))],
             )
             if written.succeeded:
-                return Admitted(written.revision, token)
+                return Admitted((Unchanged(self._keys.config, written.revision),), token)
 
     def _advice(self, differs: str, theirs: JobConfig) -> str:
         if theirs.schema != self._config.schema:
@@ -265,6 +270,23 @@ class Admission:
         own = self._keys.member_of(self._replica_id)
         kvs, _ = self._etcd.list(self._keys.members)
         return [decode("members", kv.key, kv.value) for kv in kvs if kv.key != own]
+
+    def _take_turn(self, training: int) -> Unchanged | str:
+        """Open the job for this training, and return the condition that it is still open, or whom to await.
+
+        A group registers only while the key names its training, and lists the members after it has read the
+        key. It therefore sees every member of another training, even one that starts at the same moment.
+        """
+        key = self._keys.training
+        value = str(training).encode()
+        while True:
+            kv = self._etcd.get(key)
+            unchanged = Unchanged(key, 0 if kv is None else kv.mod_revision)
+            if busy := self._in_earlier_training(training):
+                return busy
+            if value == (b"0" if kv is None else kv.value):
+                return unchanged
+            self._etcd.txn([unchanged], [Put(key, value)])
 
     def _in_earlier_training(self, training: int) -> str | None:
         """Return the id of a live group that is still in an earlier training, or None.

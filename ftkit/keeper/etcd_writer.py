@@ -93,7 +93,7 @@ class EtcdWriter:
         self._pending: dict[str, Write] = {}
         self._closed = False
         self._admission: Admission | None = None
-        self._config_revision = 0
+        self._admitted_if: tuple[Unchanged, ...] = ()
         """The etcd revision of the job's `config` key when this group's settings were compared with it.
 
         The group's first registration succeeds only if the config is still at this revision.
@@ -189,13 +189,15 @@ class EtcdWriter:
 
     # -- our own keys ------------------------------------------------------------------------------
 
-    def _admit(self, admission: Admission) -> None:
+    def _admit(self, admission: Admission) -> bool:
+        """Ask for admission, and return False if the group must wait."""
         answer = admission.admit()
         if isinstance(answer, str):
             self._post(ev.Waiting(answer))
-            return
-        self._admission, self._config_revision = admission, answer.revision
+            return False
+        self._admission, self._admitted_if = admission, answer.conditions
         self._post(answer)
+        return True
 
     def _hold(self, effect: ev.Hold) -> bool:
         """Write or delete this group's two keys in etcd.
@@ -224,7 +226,7 @@ class EtcdWriter:
         admission = self._admission
         is_new = admission is not None and not admission.is_member
         if is_new:
-            conditions.append(Unchanged(self._keys.config, self._config_revision))
+            conditions += self._admitted_if
         then: list[Op] = [Delete(self._ticket)]
         if ticket is not None:
             then = [Put(self._ticket, encode(ticket), lease)]
@@ -252,9 +254,12 @@ class EtcdWriter:
             self._post(ev.Held(ticket, member=record is not None))
             return True
         self._ticket_revision = _revision(answer.found.get(self._ticket))
-        if is_new and _revision(answer.found.get(self._keys.config)) != self._config_revision:
+        if is_new and any(
+            _revision(answer.found.get(key)) != revision for key, revision in self._admitted_if
+        ):
             assert admission is not None, "it is new"
-            self._admit(admission)
+            if not self._admit(admission):
+                return True  # The core repeats the effect.
         holder = answer.found.get(self._member)
         if self._learn(holder):
             return False
