@@ -792,7 +792,8 @@ class Manager:
         and with LocalSGD or DiLoCo.
 
         If you call this within `epochs`, after the data loop, the checkpoint resumes with the next epoch.
-        That does not hold if the script has left the data loop with `break`.
+        If the rest of the epoch then changes a scheduler or a dict in `state`, or if the script has left the
+        data loop with `break`, ftkit writes the checkpoint again when the epoch has ended.
 
         **Saving at an exit.** ftkit also writes a checkpoint when the script exits through `sys.exit` with
         the code 0, 75 or 143. Another code means a failure, so ftkit does not save. However, ftkit can see
@@ -962,6 +963,8 @@ def _follow_loops(engine: Engine) -> Loops:
         engine.loaders.has_loader,
         engine.watch,
         engine.end_loop,
+        engine.save_after_epoch,
+        engine.load_again,
         lone_exit,
         engine.random_streams,
         engine.survivors,

@@ -24,7 +24,7 @@ from ftkit.accelerate.trackers import Trackers
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.proxy import patched
 from ftkit.data.sources.accelerated import LoaderState, is_prepared, without_models, without_wrappers
-from ftkit.manager import Manager, adapter_interface, is_main_process, state_of
+from ftkit.manager import Manager, adapter_interface, is_main_process, refusals_of, state_of
 from ftkit.preparation.group import any_in_group
 from ftkit.preparation.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.process.exit_code import install_exit_code
@@ -198,7 +198,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
             elif can_be_sent(found.state_dict()):
                 self._heal(found)
             else:
-                options.warn_of_unsendable(type(found).__name__)
+                refusals_of(self.manager).add_unsendable(f"the state_dict() of {type(found).__name__}")
 
     def _heal(self, companion: Any) -> None:
         if not any(companion is known for known in self._companions):

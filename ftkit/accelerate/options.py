@@ -42,15 +42,6 @@ def refuse(option: str, reason: str) -> ConfigError:
     return ConfigError(f"{option} is not supported with ftkit: {reason}")
 
 
-def warn_of_unsendable(name: str) -> None:
-    """Warn that a replica that joins will not receive the state of the object called `name`."""
-    logger.warning(
-        "a replica that joins does not receive the state of %s, because its state_dict() holds something "
-        "other than tensors, numbers, strings, lists and dicts",
-        name,
-    )
-
-
 def check_arguments(arguments: Mapping[str, Any]) -> None:
     """Check the arguments of `Accelerator` before Accelerate acts on them."""
     for name, reason in _PLUGINS.items():

@@ -45,7 +45,7 @@ from ftkit.algorithms.buffer_table import (
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, passes_of, refusals_of, state_of, wrapper_interface
+from ftkit.manager import Manager, adapter_interface, passes_of, refusals_of, state_of, wrapper_interface
 from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.divergence import highest_of_many
@@ -80,9 +80,10 @@ to compare buffers. If the peers do not take part, the step fails.
 _ALIGN = 16
 
 _MISMATCHED = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
-_NOT_UNDONE = "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
+_NOT_UNDONE = "a failed step has changed these buffers for the first time, and they had no backup: %s"
 _KEPT_BY_PART = (
-    "these buffers had no backup, so they keep their first change, which an extra batch has made: %s"
+    "a part has changed these large buffers for the first time, and ftkit cannot undo that for an extra "
+    "batch: %s. Change them after the loop over the parts, or already in the job's first step"
 )
 _UNNOTICED = (
     "the script has begun to change these buffers through `.data`, which ftkit cannot see in time to "
@@ -254,7 +255,8 @@ class Buffers(Feature):
         def restore() -> None:
             extra.restore(1)
             backup.restore_quickly()
-            self._warn(_KEPT_BY_PART, {name for name, mark in marks.items() if not mark.matches(mark.tensor)})
+            if changed := sorted(name for name, mark in marks.items() if not mark.matches(mark.tensor)):
+                refusals_of(self._manager).add(_KEPT_BY_PART % ", ".join(changed))
 
         return restore
 
@@ -349,7 +351,9 @@ class Buffers(Feature):
             marks = self._known.marks or {}
             slots = self._table.slots()
             unsaved = (marks.keys() & slots.keys()) - backup.names
-            self._warn(_NOT_UNDONE, {name for name in unsaved if not marks[name].matches(slots[name].tensor)})
+            changed = sorted(name for name in unsaved if not marks[name].matches(slots[name].tensor))
+            if changed and adapter_interface(self._manager).has_error:
+                adapter_interface(self._manager).abandon_state(_NOT_UNDONE % ", ".join(changed))
 
     # -- healing -------------------------------------------------------------------------------------
 

@@ -227,7 +227,7 @@ class Epochs(Feature):
         """Move to the loop of the quorum's members, and check that own streams differ."""
         highest = self._runtime.highest
         if not self.source.is_shared and len(self._runtime.step_members()) > 1:
-            check_split_by_node(inner_loader(self.loader), highest, is_start=not self._manager.current_step())
+            check_split_by_node(inner_loader(self.loader), highest, is_start=not self._runtime.current_step())
         # A script that leaves its loop after some batches counts them from where this replica joined.
         if self._agreed_loop > self._ledger.place.loop:
             self.restart(self._agreed_loop)

@@ -6,7 +6,6 @@ import copy
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import cache
 from typing import Any
 
 import torch
@@ -15,19 +14,23 @@ from ftkit import migrations
 from ftkit.core.script import Do
 from ftkit.core.trainer_script import TrainerScript
 from ftkit.data.proxy import patched
-from ftkit.errors import FtkitError, JobMismatch
+from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
-from ftkit.manager import adapter_interface, loops_of, state_of
+from ftkit.manager import adapter_interface, loops_of, refusals_of, state_of
 from ftkit.preparation.torch_inside import host_copy, remember_members
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
 logger = logging.getLogger(__name__)
-_warn_once = cache(logger.warning)
+_END_FAILED = (
+    "the job has resumed within a validation, and the end of that epoch has failed. A hook probably needs a "
+    "value from the epoch's training batches that is not in the state. Let it handle that case, or delete "
+    "the newest checkpoint to resume from the previous one"
+)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
 """The standard keys of a Lightning checkpoint, as opposed to the keys that checkpoint hooks add.
@@ -46,7 +49,7 @@ def save_place(trainer: Any, clone: Callable[[Any], Any] = copy.deepcopy) -> dic
     return {
         "loops": progress.save_progress(trainer),
         # These are copied because a state is received in place, and they may be Lightning's own constants.
-        "callbacks": clone(_sendable(states, "the state_dict() of the callback")),
+        "callbacks": clone(_sendable(trainer, states, "the state_dict() of the callback")),
         "last_saved": {key: known for key, known in last.items() if known},
         "metrics": clone(progress.pack_scores(inside.callback_metrics(trainer))),
     }
@@ -215,12 +218,8 @@ class SharedState:
             trainer.fit_loop.on_advance_end()
         except FtkitError:
             raise
-        except Exception:  # otherwise the job could never resume
-            logger.exception(
-                "the end of the epoch failed after the resume, probably because this process has not seen "
-                "the epoch's training batches; continuing with the next epoch"
-            )
-            trainer.fit_loop.epoch_progress.increment_completed()
+        except Exception as error:  # The script's hooks raise errors of any type.
+            raise ConfigError(_END_FAILED) from error
 
     def adopt_end(self) -> bool:
         """Return whether the fit's final state has just arrived. If so, take its counters as they were."""
@@ -350,20 +349,15 @@ def _is_alias(initial: torch.Tensor, live: torch.Tensor) -> bool:
     return initial.data_ptr() == live.data_ptr()
 
 
-def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
+def _sendable(trainer: Any, parts: Mapping[str, Any], what: str) -> dict[str, Any]:
     """Return the entries of `parts` that can be sent to another replica.
 
-    An entry can be sent if it holds only tensors, numbers, strings and containers of those. Each other entry
-    causes one warning.
+    An entry can be sent if it holds only tensors, numbers, strings and containers of those. Any other entry
+    stops the job.
     """
     found = {name: part for name, part in parts.items() if can_be_sent(part)}
     for name in parts.keys() - found.keys():
-        _warn_once(
-            "a joining replica will not receive %s %r, which holds objects other than tensors, numbers, "
-            "strings and containers of them",
-            what,
-            name,
-        )
+        refusals_of(trainer.strategy.manager).add_unsendable(f"{what} {name!r}")
     return found
 
 
@@ -385,7 +379,7 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
 
     found = {name: part for name, part in found.items() if not is_hyperparameter(name) or can_be_sent(part)}
     return _sendable(
-        {name: part for name, part in found.items() if "hparams" not in name}, "the checkpoint entry"
+        trainer, {name: part for name, part in found.items() if "hparams" not in name}, "the checkpoint entry"
     )
 
 

@@ -38,6 +38,11 @@ from ftkit.runtime.state.torch_inside import uncompiled
 
 logger = logging.getLogger(__name__)
 
+_NOT_REPEATED = (
+    "an update of %s has failed, and Lightning cannot repeat it, because it spans two epochs or follows "
+    "another update in its batch"
+)
+
 
 class _NotCommitted(BaseException):
     """Raised to abort `optimizer.step()` when the replicas have not committed the step.
@@ -126,6 +131,8 @@ class Steps(CommonStrategy):
             self._begin_attempt(save_counters(module.trainer, is_counted=True))
         elif batch_idx == 0:
             self.iterations.keep()  # Lightning cannot return to the step's batches in the previous epoch.
+        else:
+            self._body.go_on()
         self._num_batches += 1
 
     def batch_to_device(self, *args: Any, **kwargs: Any) -> Any:
@@ -166,7 +173,10 @@ class Steps(CommonStrategy):
         if self.manager is not None:  # `training_step` need not call `forward`, whose hooks would do this.
             passes_of(self.manager).mute_filler(closure_loss)
         with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
-            return super().backward(closure_loss, optimizer, *args, **kwargs)
+            output = super().backward(closure_loss, optimizer, *args, **kwargs)
+        if self._accumulates:
+            self._body.pause()
+        return output
 
     @uncompiled  # With manual optimization, a compiled `training_step` makes this call.
     def optimizer_step(
@@ -264,8 +274,7 @@ class Steps(CommonStrategy):
     def _begin_attempt(self, counters: Savepoint) -> None:
         """Begin an iteration. A repeat skips the hooks between two batches, so their changes must stay."""
         self.iterations.begin(partial(self._take_back, counters))
-        module = self.lightning_module
-        if module.automatic_optimization and module.trainer.accumulate_grad_batches == 1:
+        if self.lightning_module.automatic_optimization:
             self._body.begin()
         else:
             self._body.end()
@@ -378,6 +387,9 @@ class Steps(CommonStrategy):
         The optimizer's LR schedulers are saved, so that the `scheduler.step()` calls that follow can be
         undone.
         """
+        runtime = adapter_interface(self._fit_manager)
+        if runtime.has_error and passes_of(self._fit_manager).planned.is_on:
+            runtime.abandon_state(_NOT_REPEATED % type(optimizer).__name__)
         logger.warning(
             "skipping one update of the optimizer %s, because the step failed and cannot be repeated",
             type(optimizer).__name__,

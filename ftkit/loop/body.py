@@ -3,11 +3,12 @@
 Most scripts change those objects after `optimizer.step()`, so they are copied only when that call has failed.
 Some change them earlier in the step, as with a momentum encoder. A *probe* finds those entries, by watching
 everything in a step whose count is a power of two. They are then copied at the start of every step. A change
-that a probe sees for the first time stays, because it may be an initialization that the script makes once.
+that a probe sees for the first time is not undone, because it may be an initialization that the script makes
+once.
 
 Some tensors get only a sketch, because a copy would take too long: the large weights that the script is not
 known to write to, and whatever exceeds both limits at the start of a step. If a failed step has changed one
-of them, this replica gives up its state, and heals or resumes.
+of them, or has made such a first change, this replica gives up its state, and heals or resumes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.utils.data import Dataset
 
-from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import frozen_parameters
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.feature import Feature
@@ -44,8 +44,8 @@ TRAINED_BYTES = 16 << 20
 _OWN_RULES = (torch.optim.Optimizer, torch.amp.GradScaler, Dataset, RandomGenerator)
 """The objects that a failed step leaves alone, or that a loader may have to move on."""
 _SPOILED = (
-    "the script has changed %s in a step that has failed, and that was too large to copy in advance. This "
-    "replica must restart, so that it heals or resumes. To avoid that, make the change after optimizer.step()"
+    "the script has changed %s in a step that has failed, and ftkit has no copy from before that change. To "
+    "avoid such restarts, make the change after optimizer.step()"
 )
 
 _Key = tuple[int, str]
@@ -94,6 +94,8 @@ class Body(Feature):
         """The entries that the script changes before the vote."""
         self._written: set[_Key] = set()
         """The large weights that the script changes after the update."""
+        self._hooked: set[_Key] = set()
+        """The entries that change in a pause, which a repeated step does not run again."""
         self._start: list[_Kept] = []
         self._probed: list[_Kept] = []
         """The sketches of all other entries at the start of a probe."""
@@ -120,12 +122,24 @@ class Body(Feature):
             value = entry.save()
             size = sum(tensor.nbytes for tensor in _tensors(value))
             on_host = size > room[False]
-            fits = size <= room[on_host]
+            fits = size <= room[on_host] and entry.key not in self._hooked
             self._start.append(_Kept(entry, value, Savepoint(on_host=on_host) if fits else None))
             room[on_host] -= size * fits
+        self._watch()
+
+    def _watch(self) -> None:
         if self._is_probe:
-            new = (entry for entry, _ in self._entries() if entry.key not in self._early)
-            self._probed = [_Kept(one, one.save(), None) for one in new]
+            self._probed = [_Kept(one, one.save(), None) for one, _ in self._entries()]
+
+    def pause(self) -> None:
+        """Begin code between two batches of a step, whose changes must stay."""
+        self.on_vote()
+        self._watch()
+
+    def go_on(self) -> None:
+        """End that code."""
+        self._hooked.update(kept.entry.key for kept in self._probed if kept.has_changed())
+        self._watch()
 
     def end(self) -> None:
         """Drop the copies."""
@@ -164,6 +178,9 @@ class Body(Feature):
 
     def on_abort(self) -> None:
         """Copy the objects before the rest of the body runs."""
+        if self._probed and self._step.has_error and not self._step.rank.error_is_own:
+            for key in self._early.keys() - {kept.entry.key for kept in self._start}:
+                self._step.abandon_state(_SPOILED % key[1])
         if not self._has_rest:
             self._failure = []
         elif self._is_open and self._failure is None:
@@ -185,8 +202,7 @@ class Body(Feature):
             if not kept.has_changed():
                 continue
             if kept.point is None:
-                self._step.rank.begin_heal()  # I5
-                raise FtkitError(_SPOILED % kept.entry.key[1])
+                self._step.abandon_state(_SPOILED % kept.entry.key[1])
             kept.point.restore()
 
     def _entries(self) -> Iterator[tuple[_Entry, bool]]:

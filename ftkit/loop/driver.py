@@ -54,14 +54,6 @@ _NO_POSITION = (
     "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
     "in the middle of it. Prepare the DataLoader, or count the steps with manager.steps()"
 )
-_SAVED_EARLY = (
-    "the script has changed a scheduler or a dict after save_checkpoint(), and a resume from that checkpoint "
-    "would skip the change. Call save_checkpoint() last in the epoch"
-)
-_SAVED_AFTER_BREAK = (
-    "save_checkpoint() has followed a `break` from the data loop, so a resume from that checkpoint would "
-    "continue that loop and repeat the code after it. Shorten the epoch with the loader's sampler instead"
-)
 _BREAK_IN_FAILED_STEP = (
     "the script has left its loop in a failed step, in which average_metrics returns this replica's own "
     "values. To stop early, break after optimizer.step(), and only if optimizer.committed is true"
@@ -102,6 +94,8 @@ class Loops(Feature):
         has_loader: Callable[[], bool],
         watch: LoopWatch,
         save_final: Callable[[], None],
+        save_again: Callable[[], None],
+        load_again: Callable[[], None],
         lone_exit: LoneExit,
         streams: RandomStreams,
         survivors: Survivors,
@@ -116,6 +110,8 @@ class Loops(Feature):
         self._has_loader = has_loader
         self._watch = watch
         self._save_final = save_final
+        self._save_again = save_again
+        self._load_again = load_again
         self._lone_exit = lone_exit
         self._streams = streams
         self.replaying = streams.replaying
@@ -136,6 +132,8 @@ class Loops(Feature):
         """Closing it ends an uncounted step, and undoes the effects of repeated code on the whole state."""
         self._saved: Savepoint | None = None
         """The small state that `save_checkpoint` has written in this tail."""
+        self._saves_early = False
+        """Whether the script has ever changed that state later, so that a resume must repeat the tail."""
         self._received_tail: Any = None
         self._tail_numbers: dict[str, Any] = {}
         self._last_tail_numbers: dict[str, Any] = {}
@@ -145,6 +143,8 @@ class Loops(Feature):
         self._warned: set[str] = set()
         self._meter = meter
         self._share_done = 0.0
+        self._num_reads = self._num_iterations = 0
+        """How often the step number has been read, and how many iterations this process has committed."""
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         state.before_save.insert(0, self._take_back_batch)
         state.after_load.append(self._protect_received)
@@ -168,6 +168,17 @@ class Loops(Feature):
             self._warned.add(message)
             logger.warning(message, *arguments)
 
+    def counters(self) -> object:
+        """Return what changes while the script counts with numbers that a restart restores."""
+        return self._num_reads, repr(self.small.numbers())
+
+    def suspect(self, reason: str, *, is_certain: bool) -> None:
+        """Refuse a loop that a restart would count wrongly, or warn if a right loop could look the same."""
+        if is_certain:
+            self._step.refusals.add_for_resume(reason)
+        else:
+            self.warn(reason)
+
     # -- the machine's actions -------------------------------------------------------------------------
 
     def _carry_out(self, actions: list[Do]) -> None:
@@ -185,7 +196,7 @@ class Loops(Feature):
                     self._body.restore()
                 case Do.PROTECT:
                     if not self._is_rehearsal:  # Otherwise a heal follows.
-                        self._repeats.enter_context(undone(self._state))
+                        self._repeats.enter_context(undone(self._state, self._load_again))
                     self._repeats.enter_context(without_new_groups(self._state))
                 case Do.BEGIN_UNCOUNTED:
                     self._repeats.enter_context(self._driver.uncounted_step())
@@ -202,11 +213,14 @@ class Loops(Feature):
                     self._step.rank.change_role(RoleEvent.STALE_EPOCH_ENDED)
 
     def _end_epoch(self) -> None:
-        if self._saved is not None and self.small.has_changed(self._saved):
-            self.warn(_SAVED_EARLY)
-        if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
-            self.warn(_SAVED_AFTER_BREAK)
+        is_early = self._saved is not None and self.small.has_changed(self._saved)
+        if self._saved is not None:
+            is_early = bool(self._step.agree([is_early])[0])
+        self._saves_early |= is_early
+        # Until now, a script that has saved after a `break` might have meant to stop within the epoch.
+        saves_again = is_early or self._saved_after_break
         self._saved = None
+        self._saved_after_break = False
         self._share_done = 0.0
         self._state.rewind.end()
         self._last_tail_numbers = self._tail_numbers
@@ -214,6 +228,8 @@ class Loops(Feature):
         self.epoch_loaders.end_epoch()
         for callback in self.on_epoch:
             callback()
+        if saves_again:
+            self._save_again()
 
     # -- the loops -------------------------------------------------------------------------------------
 
@@ -236,7 +252,7 @@ class Loops(Feature):
                     logger.warning(_REPEATS_END, script.epoch)
                 self._writer.choose()
                 self.epoch_loaders.begin_epoch(self._streams.drawn_by_heads)
-                before = script.num_commits
+                before, counters = self._num_iterations, self.counters()
                 with ExitStack() as body:
                     if script.stage > Stage.HEAD:  # The head may go on after it has looked at a batch.
                         body.enter_context(without_new_groups(self._state, only_known=True))
@@ -251,8 +267,8 @@ class Loops(Feature):
                 self._leave_iteration()
                 after_tail.restore()
                 has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
-                if script.num_commits > before and not has_position:
-                    self.warn(_NO_POSITION)
+                if self._num_iterations > before + 1 and not has_position:
+                    self.suspect(_NO_POSITION, is_certain=counters == self.counters())
                 self._carry_out(script.end_epoch())
 
     def declare_trainer(self, reach: Callable[[], Reach | None]) -> None:
@@ -536,12 +552,14 @@ class Loops(Feature):
     def note_save(self) -> None:
         """Record that the script saves a checkpoint. In the tail of an epoch, the epoch counts as done."""
         self._saved_after_break = self.script.has_broken_out and not self._step.started
-        if self.script.save(in_step=self._step.started):
+        is_repeated = self._saves_early and not self._state.rewind.lost()
+        if self.script.save(in_step=self._step.started or is_repeated):
             self._saved = self.small.savepoint()
 
     def note_read(self) -> None:
         """Record that the script has read the step number, which may be outdated after a resume."""
         self._read_before_join = not self._driver.joined
+        self._num_reads += 1
         self._watch.read(is_within_step=self._step.started and not self._step.committing)
 
     # -- the step's events -----------------------------------------------------------------------------
@@ -564,10 +582,11 @@ class Loops(Feature):
         return None if self.script.iteration is None else Numbers(position=self.script.iteration)
 
     def on_commit(self) -> None:
-        """Keep the small state, and warn if the script counts steps from an outdated number."""
+        """Keep the small state, and stop a script that counts steps from an outdated number."""
         if self._undoes_only_schedules:
             self._lost.note_commit(self._mark)
         self.script.commit()
+        self._num_iterations += self._step.rank.loop.is_at_top
         if self.script.iteration is not None:
             self._turns.commit(self.script.iteration)
         self._mark = self._tail_mark = Savepoint()  # The copies may be large.
@@ -575,7 +594,7 @@ class Loops(Feature):
         self._saved_after_break = False
         is_outdated = self._read_before_join and self.script.num_commits == 2 < self._driver.current_step()
         if is_outdated and self._watch.is_own() and not self._driver.is_local:
-            logger.warning(_READ_EARLY, self._driver.current_step() - 2)
+            self.suspect(_READ_EARLY % (self._driver.current_step() - 2), is_certain=not self._has_loader())
 
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
@@ -608,6 +627,7 @@ class Loops(Feature):
         )
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers, "undone": self._lost.undone}
         optional["renews_loaders"] = self.epoch_loaders.were_used
+        optional["saves_early"] = self._saves_early
         optional["untrained"] = self.epoch_loaders.num_untrained
         optional["updates"] = script.num_iterations and [*self._turns.lengths]
         optional["updates_per_batch"] = self._turns.per_batch
@@ -628,6 +648,7 @@ class Loops(Feature):
         self.epoch_loaders.num_untrained = position.get("untrained", 0)
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
+        self._saves_early |= position.get("saves_early", False)
         self._last_tail_numbers = position.get("last_tail", {})
         self._lost = LostCalls(self.small, position.get("undone", {}))
         self._turns.load(position.get("updates"), position.get("updates_per_batch", []))

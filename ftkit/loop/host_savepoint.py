@@ -7,7 +7,7 @@ parameters, so these are copied all the same:
 * those that have changed since an earlier savepoint, which a checksum reveals;
 * those that the script unfreezes, just before their first update.
 
-The first write to any other frozen parameter cannot be undone. `restore` warns if it meets such a write.
+The first write to any other frozen parameter cannot be undone. `is_incomplete` reveals such a write.
 
 A GAN takes a savepoint in every iteration, and the CPU should not wait for a copy to the host. A recurring
 savepoint therefore keeps small tensors, and `DEVICE_BYTES` of large ones, on their GPU. It queues the copies
@@ -16,7 +16,6 @@ of the others on the current stream. On another stream, they would race with the
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -35,16 +34,10 @@ from transport.state.boxes import Box, pieces
 from transport.state.staging import wait_for_device
 from transport.state.tensors import is_ordinary
 
-logger = logging.getLogger(__name__)
-
 DEVICE_BYTES = 64 << 20
 """How much of its large tensors a recurring savepoint keeps on the GPU."""
 _LARGE = 1 << 14
 """The number of elements from which a checksum is cheaper than a copy."""
-_NOT_UNDONE = (
-    "an iteration that must be repeated has written to %d tensors that had been constant. ftkit had no "
-    "earlier copy of them, so that write stays. From now on, it copies them in time"
-)
 
 
 class WriteHistory:
@@ -157,15 +150,12 @@ class HostSavepoint(Savepoint):
             if identity(tensor) != identity(memory):
                 tensor.data = memory
         super().restore()
-        if lost := _differing(self._frozen_sums):
-            logger.warning(_NOT_UNDONE, len(lost))
 
-
-def _differing(sums: QueuedSums) -> list[Tensor]:
-    """Return the tensors that no longer have these sums."""
-    before = sums.get()
-    now = QueuedSums(before).get()
-    return [tensor for tensor in before if now[tensor] != before[tensor]]
+    def is_incomplete(self) -> bool:
+        """Return whether a frozen parameter still differs after `restore`."""
+        before = self._frozen_sums.get()
+        now = QueuedSums(before).get()
+        return any(now[tensor] != before[tensor] for tensor in before)
 
 
 def _to_pinned(tensor: Tensor) -> list[tuple[Tensor, Tensor]]:

@@ -37,8 +37,9 @@ _BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 _LOST_BATCH = "a replica has left between two updates on its batch, so the iteration is repeated"
 _NOT_REPEATED = (
     "a fault has interrupted an iteration with several updates, and ftkit had no savepoint from which to "
-    "repeat it. Some of its samples are trained more or less often than the others (docs/loops.md)"
+    'repeat it. The loop manager.steps(n, count="iterations") always has one (docs/loops.md)'
 )
+_NOT_UNDONE = "an iteration that must be repeated has written to frozen weights, of which ftkit had no copy"
 
 
 def part_of(owner: Any) -> tuple[Callable[[Any], None], Callable[[], Any]]:
@@ -61,6 +62,7 @@ class Iterations(Feature):
     """The iterations of one script. `Loops` or a Trainer's adapter declares where each begins and ends."""
 
     def __init__(self, step: TrainingStep, warn: Callable[[str], None]) -> None:
+        self._step = step
         self._quorums = step.quorums
         self._machine = step.rank.loop
         self._updates = step.passes.updates
@@ -72,7 +74,7 @@ class Iterations(Feature):
         self._undo: tuple[Callable[[], None], ...] = ()
         self._enlisted: dict[Callable[[bool], None], None] = {}
         self._writes = WriteHistory()
-        self._was_healed = self._has_received_start = False
+        self._was_healed = self._has_received_start = self._has_error = False
         self._is_recurring = False
         """Whether an iteration has had several updates. Other scripts need a savepoint only at first."""
         step.quorums.features.add(self)
@@ -90,6 +92,7 @@ class Iterations(Feature):
         """Begin an iteration within its first step. `undo` resets an adapter's state, and may run twice."""
         self.keep()
         self._undo = undo
+        self._has_error = False
         self._machine.open(can_undo=False)
 
     def protect(self, small: Callable[[], Savepoint] = Savepoint, *, is_batch: bool) -> None:
@@ -144,6 +147,8 @@ class Iterations(Feature):
         if self.must_repeat:
             if self._machine.progress is IterationProgress.SPOILED:
                 self._start.restore()
+                if isinstance(self._start, HostSavepoint) and self._start.is_incomplete():
+                    self._step.abandon_state(_NOT_UNDONE)
                 self._release(is_kept=False)
             for undo in self._undo:
                 undo()
@@ -158,10 +163,16 @@ class Iterations(Feature):
     def keep(self) -> None:
         """End the iteration with whatever it has committed, because the script cannot repeat it."""
         if self._machine.progress is IterationProgress.SPOILED:
-            self._warn(_NOT_REPEATED)
+            self._lose_updates()
         self._turns.end_batch(is_whole=self._machine.is_intact)
         self._machine.close()
         self._drop_savepoint()
+
+    def _lose_updates(self) -> None:
+        """Give up half an iteration. A job that has chosen the shrinking batch trains on without its rest."""
+        if self._step.passes.planned.is_on and self._has_error:
+            self._step.abandon_state(_NOT_REPEATED)
+        self._warn(_NOT_REPEATED)
 
     def _drop_savepoint(self) -> None:
         self._start = Savepoint()
@@ -185,6 +196,9 @@ class Iterations(Feature):
     def on_abort(self) -> None:
         """Record a failed update."""
         self._machine.fail()
+        self._has_error |= self._step.has_error
+        if self._machine.progress is IterationProgress.SPOILED and not self._machine.can_undo:
+            self._lose_updates()  # A checkpoint may be written before the iteration ends.
 
     # -- a heal between two updates ----------------------------------------------------------------------
 
@@ -215,13 +229,14 @@ class Iterations(Feature):
 
     def opening_ballot(self) -> Poll:
         """Return whether a heal has left this replica without a savepoint, if the script has savepoints."""
-        return Poll([self._was_healed] if self._parts else (), self._read_opening)
+        return Poll([self._was_healed, self._machine.is_repeated] if self._parts else (), self._read_opening)
 
     def _read_opening(self, reduced: Sequence[int]) -> None:
         """Discard the savepoint on all replicas if a heal has left one of them without it."""
-        if any(reduced):
-            if self._machine.is_repeated:
-                self._warn(_NOT_REPEATED)
+        if reduced and reduced[0]:
+            if reduced[1]:
+                self._has_error = True
+                self._lose_updates()
             self._machine.close()
             self._drop_savepoint()
         self._was_healed = False

@@ -6,7 +6,6 @@ a parameter group, prune a layer or reset an optimizer. The state is kept in hos
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,15 +21,8 @@ from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.tree import tensors_in
 
-logger = logging.getLogger(__name__)
-
 MOST_BYTES = 2**31
 """How many bytes of tensors are copied, smallest first. All ranks of a host copy at the same time."""
-
-_TOO_LARGE = (
-    "the script has changed its weights or other large tensors at the head of an epoch that had already "
-    "begun, and the state is too large to undo that. Record the change in a dict in `state`, and skip it then"
-)
 
 
 @contextmanager
@@ -60,8 +52,8 @@ def without_new_groups(state: StateRegistry, *, only_known: bool = False) -> Ite
 
 
 @contextmanager
-def undone(state: StateRegistry) -> Iterator[None]:
-    """Restore the script's objects after the block.
+def undone(state: StateRegistry, load_again: Callable[[], None]) -> Iterator[None]:
+    """Restore the script's objects after the block, or call `load_again` if a change is too large for that.
 
     Moments that are still arriving are copied only if the script reaches for them, which waits for them.
     """
@@ -71,14 +63,16 @@ def undone(state: StateRegistry) -> Iterator[None]:
         if (moments := state.objects.moments) is not None:
             save = state.objects.without(moments)(save)
             load = state.objects.without(moments)(load)
-            protect = partial(stack.enter_context, _undone(lambda: moments.tensors, None))
+            protect = partial(stack.enter_context, _undone(lambda: moments.tensors, None, load_again))
             stack.enter_context(moments.when_revealed(protect))
-        stack.enter_context(_undone(save, load))
+        stack.enter_context(_undone(save, load, load_again))
         yield
 
 
 @contextmanager
-def _undone(save: Callable[[], object], load: Callable[[Any], None] | None) -> Iterator[None]:
+def _undone(
+    save: Callable[[], object], load: Callable[[Any], None] | None, load_again: Callable[[], None]
+) -> Iterator[None]:
     parts = save()
     tensors = [*plain_tensors(tensors_in(parts))]
     sizes = sorted(tensor.nbytes for tensor in tensors)
@@ -91,4 +85,4 @@ def _undone(save: Callable[[], object], load: Callable[[Any], None] | None) -> I
     if not before.equals(save()):
         before.restore()
     if not all(map(torch.equal, map(sketch, large), sketches)):
-        logger.warning(_TOO_LARGE)
+        load_again()

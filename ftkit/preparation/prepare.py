@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -15,7 +14,6 @@ from torch import nn
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.data.counting import was_enumerated
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import length_of
 from ftkit.data.samples.loader import DataLoader
@@ -25,25 +23,10 @@ from ftkit.errors import ConfigError
 from ftkit.loop.small_state import is_scheduler
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refusals_of
 from ftkit.preparation.metrics import SharedMetric, metrics_in
-from ftkit.preparation.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
+from ftkit.preparation.plain_loader import PlainLoader
+from ftkit.preparation.prepared import Prepared, holds_shards, is_sharded
 from ftkit.runtime.feature import Feature
 
-logger = logging.getLogger(__name__)
-
-_OWN_LOOP = (
-    "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "
-    "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
-)
-_OPEN_STEP = (
-    "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
-    "len(loader) batches in it. If the script is meant to step after the last batch, test "
-    "`loader.is_at_end` instead of `i + 1 == len(loader)`"
-)
-_UNREPEATABLE_STEP = (
-    "the data loop has ended between two micro-batches of a step. If a replica is lost in such a step, ftkit "
-    "cannot repeat it in this epoch, so its batches move to the next epoch or are skipped. To avoid that, "
-    "also step inside the loop if `loader.is_at_end` (docs/loops.md#accumulation-at-the-end-of-an-epoch)"
-)
 _LATE_OPTIMIZER = (
     "an optimizer is prepared too late: this replica has already joined the job. Prepare it before the "
     "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
@@ -190,11 +173,12 @@ def prepare(
     prepared.tensor_parallel = tensor_parallel
     found = [_prepare_one(prepared, item, ddp_options, divided) for item in objects]
     if divided is not None and not any(
-        isinstance(item, _Loader) and item is not given for item, given in zip(found, objects, strict=True)
+        isinstance(item, PlainLoader) and item is not given
+        for item, given in zip(found, objects, strict=True)
     ):
         raise ConfigError("the option `divided` is for a loader, but no unprepared loader was passed")
     for before, loader in zip(objects, found, strict=True):
-        if isinstance(loader, _Loader) and any(map(is_scheduler, objects)):
+        if isinstance(loader, PlainLoader) and any(map(is_scheduler, objects)):
             loader.note_whole_length(length_of(before) or 0, [*filter(is_scheduler, objects)])
     return found[0] if len(found) == 1 else tuple(found)
 
@@ -203,7 +187,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
     manager = prepared.manager
     if isinstance(item, GradScaler):
         prepared.backed_up.append(item)
-    if isinstance(item, _Loader | DataLoader | GradScaler | None):
+    if isinstance(item, PlainLoader | DataLoader | GradScaler | None):
         return item
     if metrics := metrics_in(item):
         for metric in metrics:
@@ -230,7 +214,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
         if dist.is_initialized() and size % readers:
             adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size, readers))
         _check_wrapped(item, readers if divided is None else 1, is_whole=bool(divided))
-        return prepared.loader(item, _Loader, divided=divided)
+        return prepared.loader(item, PlainLoader, divided=divided)
     return _prepare_holder(prepared, item)
 
 
@@ -297,7 +281,7 @@ class _MetricCheck(Feature):
 def _check_wrapped(wrapper: Any, ranks: int, *, is_whole: bool) -> None:
     """Refuse a wrapper whose loader is divided already, unless that gives each of `ranks` its share."""
     for inner in parts_of(wrapper)[has_order(wrapper) :]:
-        if isinstance(inner, _Loader):
+        if isinstance(inner, PlainLoader):
             raise ConfigError(f"{type(wrapper).__name__} wraps a prepared loader; prepare only the wrapper")
         if getattr(sharder_of(inner), "num_replicas", 1) not in (1, ranks) and not is_whole:
             raise ConfigError(
@@ -341,30 +325,3 @@ class _Plain(Prepared):
     def is_training(self) -> bool:
         """Return whether gradients are enabled. A script may call `model.train()` inside its data loop."""
         return torch.is_grad_enabled()
-
-
-class _Loader(PreparedLoader):
-    """The loader that `prepare` returns."""
-
-    _is_plain = True
-    _was_read = False
-    _spans_epochs = False
-    """Whether the script has left a step open after an epoch of the usual length, as it would under DDP."""
-
-    def __iter__(self) -> Iterator[Any]:
-        manager = self._prepared.manager
-        runtime = adapter_interface(manager)
-        loops = loops_of(manager)
-        trains = self._prepared.is_training()
-        if trains and self._was_read and not loops.script.is_running:
-            loops.warn(_OWN_LOOP)
-        before = self._num_yielded
-        yield from super().__iter__()
-        self._was_read |= trains and runtime.committed
-        if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
-            count = self._batches.index + 1 if was_enumerated() else self._num_yielded - before
-            self._spans_epochs |= length_of(self) in (count, None)
-            if manager.planned_replicas() > 1:
-                loops.warn(_UNREPEATABLE_STEP)
-            elif not self._spans_epochs:
-                loops.warn(_OPEN_STEP)

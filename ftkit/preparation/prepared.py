@@ -52,6 +52,10 @@ _NESTED = (
     "the script has begun another iteration over a prepared loader inside its training loop, which has ended "
     "the epoch. To look at a batch there, call next(iter(loader)) under torch.no_grad()"
 )
+SPANNING_STEP = (
+    "a step that spans the end of the data loop cannot be repeated. To avoid restarts, also step inside the "
+    "loop if `loader.is_at_end` (docs/loops.md#accumulation-at-the-end-of-an-epoch)"
+)
 _OTHER_EPOCH = (
     "the script trains on a loader that it has prepared after the job began, but not in this epoch, so a "
     "restarted replica would not have it. Prepare the loader before the loop, or in each epoch of epochs()"
@@ -169,6 +173,8 @@ class Prepared:
         Training batches are divided among the ranks. In evaluation, every rank reads all batches.
         """
         self.needs_equal_ranks = False
+        self.spans_epochs: bool | None = None
+        """Whether a whole epoch has left a step open, as it would under DDP. It is None before the first."""
         self._attributes = ModelAttributes(lambda: self.backed_up)
         runtime.add_feature(self._attributes)
         # Stored checkpoints name this part after the epoch, which it no longer holds.
@@ -180,13 +186,18 @@ class Prepared:
 
     def _save_epoch(self) -> dict[str, Any]:
         return migrations.PREPARED.stamp(
-            {"ranks": self.manager.settings.group_world_size, "attributes": self._attributes.save()}
+            {
+                "ranks": self.manager.settings.group_world_size,
+                "attributes": self._attributes.save(),
+                "spans_epochs": self.spans_epochs,
+            }
         )
 
     def _load_epoch(self, state: Any) -> None:
         state = migrations.PREPARED.read(state)
         if self.needs_equal_ranks:
             check_ranks(self.manager, state)
+        self.spans_epochs = state.get("spans_epochs")
         self._attributes.receive(state["attributes"])
         self._loops.load_entries(state)
 
@@ -404,8 +415,8 @@ class PreparedLoader(LoaderProxy):
         """The attempt at a step in which an iteration outside of ftkit's loops has drawn its first batch."""
         self._is_open = self._was_left = False
         """Whether a training loop over this loader is running, and whether the script has left it early."""
-        self._has_left_step_open = False
-        """Whether the latest training loop has ended after a backward pass whose step has not failed yet."""
+        self._left_open_in: int | None = None
+        """The epoch in which a training loop has ended after a backward pass of the running step."""
         self._has_trained = self._has_ever_evaluated = False
         self._has_evaluated = False
         """Whether the latest pass yielded all batches, or is doing so."""
@@ -451,6 +462,7 @@ class PreparedLoader(LoaderProxy):
             check_schedules(self._prepared.manager, schedulers, whole, length_of(self._batches) or whole)
 
     def _note_commit(self) -> None:
+        self._left_open_in = None
         if self._is_open and not self._has_trained:
             self._has_trained = self._prepared.has_trained = True
             if self._is_of_epoch:
@@ -459,10 +471,21 @@ class PreparedLoader(LoaderProxy):
             self._loops.script.commit_last_batch(self._source.name)
 
     def _note_abort(self) -> None:
-        """Keep the batches of a step that has failed after the data loop, which cannot yield them again."""
-        if self._loops.script.is_in_epoch and not self._is_open and self._has_left_step_open:
+        """Handle a failed step that began in a data loop which has ended, and so cannot yield its batches.
+
+        The code since then may have discarded their gradients, or changed the loss. Only a job that has
+        chosen the shrinking batch moves them to the next epoch.
+        """
+        epoch = self._left_open_in
+        self._left_open_in = None
+        script = self._loops.script
+        if epoch is None or not script.is_in_epoch or (self._is_open and epoch == script.epoch):
+            return
+        runtime = adapter_interface(self._prepared.manager)
+        if runtime.has_error and passes_of(self._prepared.manager).planned.is_on:
+            runtime.abandon_state(SPANNING_STEP)
+        if not self._is_open:
             self._batches.carry_over()
-        self._has_left_step_open = False
 
     def _end_epoch(self) -> None:
         if self._was_left:
@@ -525,6 +548,7 @@ class PreparedLoader(LoaderProxy):
             return
         number = self._begin_iteration()
         passes = passes_of(self._prepared.manager)  # At exit, Python clears the module's names first.
+        runtime = adapter_interface(self._prepared.manager)
         try:
             found = loops.next_batch(self._source)
             self._looked_in = None if script.is_running or not found else passes.step
@@ -548,7 +572,8 @@ class PreparedLoader(LoaderProxy):
             raise
         finally:
             self._is_open &= number != self._num_iterations
-            self._has_left_step_open = passes.num_begun > 0
+            if passes.num_begun and runtime.in_step and script.is_in_epoch:
+                self._left_open_in = script.epoch
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""

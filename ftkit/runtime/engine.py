@@ -23,11 +23,12 @@ from ftkit.config.settings import given
 from ftkit.core.declaration import Declaration
 from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import describe_debt
-from ftkit.core.model import QuorumMember
+from ftkit.core.model import FRESH, QuorumMember
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script
 from ftkit.errors import (
     FINAL_EXIT,
+    Aborted,
     AlreadyFinished,
     ConfigError,
     FailedAfterTraining,
@@ -439,6 +440,21 @@ class Engine:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True
         return False
+
+    def save_after_epoch(self) -> None:
+        """Replace a checkpoint that the script has requested before the last lines of its epoch."""
+        if self.checkpoints is not None and not (
+            self.driver.closed or self.driver.is_local or self.step.started
+        ):
+            self.driver.finish_step()
+            self.checkpoints.save(Reason.PERIODIC)
+
+    def load_again(self) -> None:
+        """Get the state once more from a peer or a checkpoint, because repeated code has spoiled it."""
+        self.step.rank.begin_heal()  # I5
+        if self.checkpoints is not None and self.checkpoints.replace_partial_copy():
+            self.step.rank.resume(FRESH)
+        self.step.quorums.fail(Aborted("repeated code has changed more of the state than ftkit can undo"))
 
     def end_loop(self) -> None:
         """Secure the final state before the code after the loop runs, which may fail or change the model."""

@@ -46,6 +46,12 @@ MEET_S = 1.0
 MEETINGS = 8
 """For how many seconds a rank waits for the other ranks of its group, and before how many batches."""
 
+_NOT_REPEATED = (
+    "cannot save during the validation, because a resume would skip the code between it and the next step. "
+    "The checkpoint is written when that step begins. To avoid the wait, validate after the data loop in "
+    "manager.epochs"
+)
+
 
 class ValidationSave(Feature):
     """Writes a checkpoint during a validation that keeps this replica from leaving."""
@@ -78,16 +84,8 @@ class ValidationSave(Feature):
         self._weights = weights
 
     def on_heal(self) -> None:
-        """Warn if the received weights were saved in the middle of the script's own loop."""
+        """Stop waiting for a validation batch."""
         self.stop()
-        resumed = self._checkpoints.resumed
-        is_repeated = self._adapters.reports_validation or self._checkpoints.contents.loop.repeats_end
-        if resumed and resumed.info.get("reason") == Reason.VALIDATION.value and not is_repeated:
-            logger.warning(
-                "the checkpoint %s was written during a validation. Whatever the script does between that "
-                "validation and the next step, such as scheduler.step(), may be skipped once",
-                resumed.name,
-            )
 
     def on_commit(self) -> None:
         """Stop waiting for a validation batch."""
@@ -175,6 +173,10 @@ class ValidationSave(Feature):
     def _save(self) -> None:
         rewind = self._state.rewind
         rewind.is_interrupted = True
+        if not (self._adapters.reports_validation or rewind.is_repeated()):
+            rewind.is_interrupted = False
+            logger.warning(_NOT_REPEATED)
+            return
         is_lost = bool(rewind.lost()) if rewind.is_repeated() else self._weights.are_replaced()
         if self._step.quorums.connections.agree([is_lost])[0]:
             rewind.is_interrupted = False

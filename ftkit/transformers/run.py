@@ -25,7 +25,15 @@ from ftkit.core.script_states import State
 from ftkit.core.trainer_script import PeersFinished, TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
+from ftkit.manager import (
+    Manager,
+    adapter_interface,
+    is_main_process,
+    loops_of,
+    passes_of,
+    refusals_of,
+    state_of,
+)
 from ftkit.preparation.group import any_in_group, first_rank_folders
 from ftkit.preparation.logged import GOODPUT, REPLICAS
 from ftkit.preparation.prepared import place_of, replicate_model
@@ -84,6 +92,7 @@ class TrainCall:
         loops_of(manager).defer_heals()
         loops_of(manager).declare_trainer(partial(reach_of, trainer))
         self._iterations = loops_of(manager).iterations
+        self._body = loops_of(manager).follow_attempts(lambda: [trainer.model])
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
 
@@ -183,7 +192,12 @@ class TrainCall:
         planned = passes_of(manager).planned
         objects = self._runtime.objects().values()
         self._parts = TrainerParts(
-            trainer, optimizer, self._limits, objects, shares_loss=lambda: planned.takes_over
+            trainer,
+            optimizer,
+            self._limits,
+            objects,
+            shares_loss=lambda: planned.takes_over,
+            refuse=refusals_of(manager).add_unsendable,
         )
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         state_of(manager).declare_schedulers(lambda: [trainer.lr_scheduler])
@@ -240,7 +254,8 @@ class TrainCall:
         self._processes.distribute(True)
         self._choose_writer()
         self._loader.begin_step()
-        self._iterations.begin(self._parts.savepoint().restore)
+        self._iterations.begin(self._parts.savepoint().restore, self._body.restore)
+        self._body.begin()
         return method(*args, **kwargs)
 
     def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:

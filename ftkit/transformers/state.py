@@ -20,7 +20,6 @@ from torch import nn
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from ftkit import migrations
-from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.loop.savepoint import Savepoint
@@ -67,12 +66,15 @@ class TrainerParts:
         declared: Collection[object],
         *,
         shares_loss: Callable[[], bool],
+        refuse: Callable[[str], None],
     ) -> None:
         """The objects in `declared` carry their own state, so nothing else of them is sent.
 
-        `shares_loss` returns whether each replica adds up the loss of the whole job.
+        `shares_loss` returns whether each replica adds up the loss of the whole job. `refuse` gets
+        each state that cannot be sent.
         """
         self._shares_loss = shares_loss
+        self._refuse = refuse
         self._declared = declared
         self._trainer = trainer
         self._optimizer = optimizer
@@ -261,7 +263,7 @@ class TrainerParts:
         states = {name: found.state_dict() for name, found in self._objects(self._declared).items()}
         for name in [name for name, state in states.items() if not can_be_sent(state)]:
             del states[name]
-            warn_of_unsendable(name)
+            self._refuse(f"the state_dict() of {name}")
         return states
 
     def _scores(self) -> dict[str, Any]:

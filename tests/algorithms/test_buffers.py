@@ -439,10 +439,11 @@ def test_every_replica_saves_the_first_ones_buffers(replicas):
 
 
 @pytest.mark.parametrize("size", [4, 5000])
-def test_a_late_change_of_a_buffer_is_undone_or_reported(size, caplog):
+def test_a_late_change_of_a_buffer_is_undone_or_restarts_the_replica(size):
     model, fails = nn.Linear(1, 1), True
     model.register_buffer("count", torch.zeros(size))
-    with ftkit.Manager(alone=True) as manager:
+    outcome = pytest.raises(ftkit.FtkitError, match=r"restart.*count") if size == 5000 else nullcontext()
+    with outcome, ftkit.Manager(alone=True) as manager:
         ddp, optimizer = prepare(manager, model)
         for step in manager.steps(4):
             ddp(torch.ones(1)).backward()
@@ -452,7 +453,7 @@ def test_a_late_change_of_a_buffer_is_undone_or_reported(size, caplog):
                     fails = False
                     manager.report_error(RuntimeError("the step fails"))
             optimizer.step()
-    assert (model.count[0] == 2) == ("made it: count" in caplog.text) == (size == 5000)
+    assert model.count[0] == 1
 
 
 @pytest.mark.parametrize("differs", [False, True])

@@ -79,9 +79,9 @@ def test_a_change_of_frozen_weights_is_undone_with_its_iteration(habit, point, d
     assert "that write stays" not in caplog.text
 
 
-def test_a_write_that_cannot_be_undone_is_reported(caplog):
-    train("decay", "cpu", once("0.1", "2.1", do=fail))
-    assert caplog.text.count("that write stays") == 1
+def test_a_write_that_cannot_be_undone_restarts_the_replica():
+    with pytest.raises(ftkit.FtkitError, match=r"must restart.*frozen weights"):
+        train("decay", "cpu", once("0.1", "2.1", do=fail))
 
 
 def test_only_the_trained_weights_are_copied_and_only_once_even_after_a_heal():

@@ -131,11 +131,17 @@ def test_a_change_in_a_heal_hook_is_not_undone() -> None:
     assert train(once("after 1", do=receive))[2] == 0
 
 
-def test_a_checkpoint_before_the_end_of_the_epochs_code_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
-    train(once("end 0", do=ftkit.Manager.save_checkpoint), checkpoint_dir=tmp_path / "a")
-    assert "save_checkpoint" not in caplog.text
-    train(once("validation 0", do=ftkit.Manager.save_checkpoint), checkpoint_dir=tmp_path / "b")
-    assert "Call save_checkpoint() last" in caplog.text
+@pytest.mark.parametrize("crash", ["after 5", "end 1"])
+def test_a_checkpoint_before_the_end_of_the_epochs_code_resumes_exactly(tmp_path: Path, crash: str) -> None:
+    def hook(manager: Any, point: str) -> None:
+        if point.startswith("validation"):
+            manager.save_checkpoint()
+        if point == crash:
+            raise Crash
+
+    with pytest.raises(Crash):
+        train(hook, checkpoint_dir=tmp_path)
+    assert train(lambda *_: None, checkpoint_dir=tmp_path) == train()
 
 
 def count_steps(total: int, fails: tuple[int, ...] = (), **settings: Any) -> tuple[list[int], float, int]:
@@ -212,26 +218,39 @@ def test_an_endless_epoch_gets_a_warning(script: Any, caplog: Any, options: dict
     assert ("manager.epochs(n)" in caplog.text) == warns
 
 
-def test_reading_the_epoch_before_the_join_gets_a_warning(script: Any, caplog: Any) -> None:
-    assert ftkit.DataLoader(script[0], DATA, 2).epoch == 0
-    assert "manager.join()" in caplog.text
-
-
-def test_a_step_that_was_read_before_a_resume_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
-    for is_resumed in (False, True):
+def test_a_loop_that_counts_from_the_loaders_epoch_resumes_there(tmp_path: Path) -> None:
+    found = []
+    for limit in (2, 3):
         model = nn.Linear(1, 1)
         with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
             model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.1))
+            loader = ftkit.DataLoader(manager, DATA, 2)
+            for epoch in range(loader.epoch, limit):
+                found.append(epoch)
+                run(model, optimizer, (next(loader) for _ in range(4)))
+    assert found == [0, 1, 2]
+
+
+def test_a_loop_that_counts_from_a_step_before_its_resume_is_refused(tmp_path: Path) -> None:
+    for outcome in (nullcontext(), pytest.raises(ConfigError, match=r"manager\.steps\(n\)")):
+        model = nn.Linear(1, 1)
+        with outcome, ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.1))
             run(model, optimizer, (DATA for _ in range(manager.current_step(), 4)))
-        assert ("manager.steps(n)" in caplog.text) == is_resumed
 
 
-def test_a_loop_that_ftkit_cannot_continue_gets_a_warning(script: Any, caplog: Any) -> None:
-    model, optimizer, loader = ftkit.prepare(*script, loader_of("shuffled"))
-    run(model, optimizer, loader)
-    assert not caplog.text
-    run(model, optimizer, loader)
-    assert "replace `range(n)`" in caplog.text
+@pytest.mark.parametrize("counter", ["none", "step", "state"])
+def test_epochs_that_a_restart_would_count_again_are_refused(tmp_path: Path, counter: str) -> None:
+    model, stats = nn.Linear(1, 1), {"epoch": 0}
+    outcome = pytest.raises(ConfigError, match="Replace `range") if counter == "none" else nullcontext()
+    with outcome, ftkit.Manager(state={"stats": stats}, alone=True, checkpoint_dir=tmp_path) as manager:
+        parts = model, torch.optim.SGD(model.parameters(), lr=0.1), loader_of("shuffled")
+        model, optimizer, loader = ftkit.prepare(manager, *parts)
+        for _ in range(2):
+            run(model, optimizer, loader)
+            stats["epoch"] += counter == "state"
+            if counter == "step" and manager.current_step() >= 8:
+                break
 
 
 def test_an_epoch_over_an_unprepared_loader_gets_a_warning(script: Any, caplog: Any) -> None:
@@ -309,23 +328,21 @@ def test_an_epoch_that_was_shuffled_before_a_heal_gets_the_order_of_the_peers() 
     assert batches[0] == batches[1]
 
 
-@pytest.mark.parametrize("stops", [False, True])
-def test_a_checkpoint_after_a_break_gets_a_warning_if_the_next_epoch_follows(
-    tmp_path: Path, caplog: Any, stops: bool
-) -> None:
-    """A resume continues inside the data loop, which is right only for a script that stops there."""
-    model = nn.Linear(1, 1)
-    with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
-        parts = model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(DATA, 2)
-        model, optimizer, loader = ftkit.prepare(manager, *parts)
-        for _ in manager.epochs(2):
-            for batch in loader:
-                run(model, optimizer, [batch])
-                break
-            manager.save_checkpoint()
-            if stops:
-                break
-    assert ("has followed a `break`" in caplog.text) != stops
+def test_a_checkpoint_after_a_break_resumes_with_the_next_epoch(tmp_path: Path) -> None:
+    seen = []
+    for crashes in (True, False):
+        model = nn.Linear(1, 1)
+        with suppress(Crash), ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            parts = model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(DATA, 2)
+            model, optimizer, loader = ftkit.prepare(manager, *parts)
+            for epoch in manager.epochs(2):
+                if crashes and epoch:
+                    raise Crash
+                for batch in loader:
+                    seen.append((epoch, run(model, optimizer, [batch])))
+                    break
+                manager.save_checkpoint()
+    assert seen == [(0, [0, 0.125]), (1, [0, 0.125])]
 
 
 @pytest.mark.parametrize("fails", [False, True])

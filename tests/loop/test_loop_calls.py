@@ -66,12 +66,12 @@ def test_the_head_of_an_epoch_has_its_effect_once(head, tmp_path):
 
 
 @pytest.mark.parametrize("head", ["group", "shrink"])
-def test_a_repeated_change_of_a_large_state_gets_a_warning(head, tmp_path, monkeypatch, caplog):
+def test_a_repeated_change_of_a_large_state_has_its_effect_once(head, tmp_path, monkeypatch):
     monkeypatch.setattr(repeats, "MOST_BYTES", 0)
     for _ in range(2):
         with suppress(Crash):
             found = train_with_head(head, once(6, do=save_and_crash), checkpoint_dir=tmp_path)
-    assert ("too large to undo" in caplog.text) == (found != train_with_head(head)) == (head == "shrink")
+    assert found == train_with_head(head)
 
 
 def train_and_report(manager, source, stops=False):
@@ -288,26 +288,32 @@ def test_a_loop_that_a_global_variable_holds_ends_without_a_traceback():
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize(
-    ("resumes", "count"), [(False, enumerate), (True, enumerate), (True, ftkit.enumerate)]
-)
-def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_short_count(resumes, count, tmp_path, caplog):
-    """Many scripts accumulate across epochs by design, and the advice would change their result."""
-    for stops in [True] * resumes + [False]:
+@pytest.mark.parametrize("stop", [2, 4])
+@pytest.mark.parametrize("count", [enumerate, ftkit.enumerate])
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_short_count_that_misses_an_epochs_last_update_is_refused(stop, count, ends, tmp_path):
+    """Many scripts accumulate across epochs by design, so only a loop that `ends` its steps is wrong."""
+
+    def train(stop):
         with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
             net = nn.Linear(1, 1)
             model, optimizer, loader = ftkit.prepare(manager, net, sgd(net), DataLoader(torch.ones(5, 1)))
-            with suppress(Crash):
-                for _ in manager.epochs(2):
-                    for index, x in count(loader):
-                        model(x).sum().backward()
-                        if index % 2:
-                            optimizer.step()
-                            if stops:
-                                assert manager._engine.checkpoints.save(Reason.VALIDATION)
-                                manager._engine.leave(ended=False)
-                                raise Crash
-    assert ("between two micro-batches" in caplog.text) == (resumes and count is enumerate)
+            for _ in manager.epochs(3):
+                for index, x in count(loader):
+                    model(x).sum().backward()
+                    if index % 2 or (ends and index + 1 == len(loader)):
+                        optimizer.step()
+                        if manager.current_step() == stop:
+                            save_and_crash(manager)
+
+    with pytest.raises(Crash):
+        train(stop)
+    with (
+        pytest.raises(ConfigError, match=r"ftkit\.enumerate")
+        if ends and count is enumerate
+        else nullcontext()
+    ):
+        train(None)
 
 
 def test_a_new_optimizer_in_the_loop_is_refused_with_the_way_to_reset_one():
@@ -335,4 +341,4 @@ def test_several_replicas_are_warned_of_a_step_after_the_data_loop(replicas, ste
                 optimizer.step()
 
     replicas(2, train)
-    assert ("cannot repeat it in this epoch" in caplog.text) != steps_in_loop
+    assert ("spans the end of the data loop" in caplog.text) != steps_in_loop

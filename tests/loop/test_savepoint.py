@@ -25,6 +25,7 @@ from ftkit.loop import repeats, small_state
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import state_of
 from ftkit.runtime.checkpoints.contents import Reason
+from tests.support.validating import reasons
 
 Pair = namedtuple("Pair", "name value")
 
@@ -177,38 +178,44 @@ class Curriculum:
 
 @pytest.mark.parametrize("most_bytes", [1000, repeats.MOST_BYTES])
 @pytest.mark.parametrize("name", ["array", "small", "large"])
-def test_repeated_code_is_undone_or_reported(
-    name: str, most_bytes: int, monkeypatch: Any, caplog: Any
+def test_repeated_code_is_undone_or_the_state_is_loaded_again(
+    name: str, most_bytes: int, monkeypatch: Any
 ) -> None:
     """NumPy abbreviates the text of this array, and no digest covers such an object."""
     monkeypatch.setattr(repeats, "MOST_BYTES", most_bytes)
-    item = Curriculum()
-    with ftkit.Manager(state={"item": item}, alone=True) as manager, repeats.undone(state_of(manager)):
+    item, loads = Curriculum(), []
+    with (
+        ftkit.Manager(state={"item": item}, alone=True) as manager,
+        repeats.undone(state_of(manager), lambda: loads.append(1)),
+    ):
         add_in_the_middle(item.state[name])
-    is_too_large = name == "large" and most_bytes == 1000
-    assert item.state[name].any() == ("too large to undo" in caplog.text) == is_too_large
+    assert item.state[name].any() == bool(loads) == (name == "large" and most_bytes == 1000)
 
 
 @pytest.mark.parametrize("dim", [0, 1])
-def test_a_permutation_that_is_too_large_to_undo_is_reported(dim: int, monkeypatch: Any, caplog: Any) -> None:
+def test_a_permutation_that_is_too_large_to_undo_is_noticed(dim: int, monkeypatch: Any) -> None:
     """It leaves the sum of the memory unchanged."""
     monkeypatch.setattr(repeats, "MOST_BYTES", 0)
-    model = torch.nn.Linear(64, 64).double()
-    with ftkit.Manager(state={"model": model}, alone=True) as manager, repeats.undone(state_of(manager)):
+    model, loads = torch.nn.Linear(64, 64).double(), []
+    with (
+        ftkit.Manager(state={"model": model}, alone=True) as manager,
+        repeats.undone(state_of(manager), lambda: loads.append(1)),
+    ):
         model.weight.data.copy_(model.weight.data.flip(dim))
-    assert "too large to undo" in caplog.text
+    assert loads
 
 
 @pytest.mark.parametrize("changes", [False, True])
-def test_any_change_after_save_checkpoint_gets_a_warning(changes: bool, tmp_path: Path, caplog: Any) -> None:
+def test_any_change_after_save_checkpoint_is_saved_too(changes: bool, tmp_path: Path) -> None:
     stats = {"counts": np.zeros(5000), "best": float("nan")}
     with ftkit.Manager(state={"stats": stats}, alone=True, checkpoint_dir=tmp_path) as manager:
-        for _ in manager.epochs(1):
-            for _ in manager.steps(1):
+        for epoch in manager.epochs(2):
+            if epoch:
+                assert len(reasons(tmp_path)) == 1 + changes
+            for _ in manager.steps(epoch + 1):
                 manager.should_commit()
             manager.save_checkpoint()
             stats["counts"][2500] += changes
-    assert ("Call save_checkpoint() last" in caplog.text) == changes
 
 
 def test_a_dict_that_is_slow_to_copy_gets_one_warning(monkeypatch: Any, caplog: Any) -> None:

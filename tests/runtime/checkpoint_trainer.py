@@ -84,10 +84,20 @@ def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Te
         optimizer = ftkit.Optimizer(manager, inner, [scheduler])
         scaler = ftkit.GradScaler(manager, "cpu", init_scale=4.0, growth_interval=7, enabled=mesh is None)
         manager.register_state({"model": model, "optimizer": inner})
-        loader = ftkit.DataLoader(
-            manager, data, BATCH, global_batch_size=BATCH, epochs=args.epochs, mesh=mesh
-        )
-        for batches in loader:
+        epochs = {} if args.validate else {"epochs": args.epochs}
+        loader = ftkit.DataLoader(manager, data, BATCH, global_batch_size=BATCH, mesh=mesh, **epochs)
+
+        def with_validations() -> Any:
+            name, _, last = args.validate.partition(":")
+            for _ in manager.epochs(args.epochs):
+                yield from loader
+                while last == str(manager.current_step()) and manager.replica_id.startswith(name):
+                    with torch.no_grad():
+                        net(data)
+                    say(event="validating")
+                    time.sleep(0.05)
+
+        for batches in with_validations() if args.validate else loader:
             optimizer.zero_grad()
             for batch in batches:
                 scaler.scale((net(batch) - batch).square().mean() * loader.loss_scale).backward()
@@ -98,12 +108,6 @@ def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Te
             say(ok=optimizer.committed, step=step, n=manager.num_participants(), t=time.monotonic())
             if optimizer.committed and step == args.save_at:
                 say(saved=manager.save_checkpoint(), step=step)
-            name, _, last = args.validate.partition(":")
-            while last == str(step) and manager.replica_id.startswith(name):
-                with torch.no_grad():
-                    net(data)
-                say(event="validating")
-                time.sleep(0.05)
         whole = [p.full_tensor() if mesh else p for p in model.parameters()]
         say_done(whole, manager.current_step(), inner, scale=scaler.get_scale(), samples=loader.num_trained)
 
@@ -153,7 +157,7 @@ def main() -> None:
     parser.add_argument("--period-ms", type=float, default=0)
     parser.add_argument("--slow-from", type=int, default=0)
     parser.add_argument("--save-at", type=int, default=-1)
-    parser.add_argument("--validate", default="", help="who validates forever, after which step, as in a:3")
+    parser.add_argument("--validate", default="", help="who validates forever, after which step, as in a:8")
     parser.add_argument("--hold-at", type=int, default=-1)
     parser.add_argument("--stall", default="", help="replica id and method of the store, as in a:write")
     parser.add_argument("--until", help="a stalled method continues when this file exists")

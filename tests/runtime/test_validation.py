@@ -22,8 +22,9 @@ __all__ = ["short_pause"]
 
 
 @pytest.mark.parametrize("begins_step", [False, True])
-def test_a_loop_that_is_killed_in_a_validation_resumes_exactly(
-    tmp_path: Path, begins_step: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_validation_is_saved_only_if_a_resume_repeats_it(
+    tmp_path: Path, begins_step: bool, is_repeated: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Many loops call `zero_grad()` before they validate, which begins the next step."""
 
@@ -31,15 +32,18 @@ def test_a_loop_that_is_killed_in_a_validation_resumes_exactly(
         if manager.current_step() == 3:
             if begins_step:
                 manager.start_step()
-            validate_until(model, lambda: 3 in stored(tmp_path))
+            validate_until(
+                model,
+                lambda: 3 in stored(tmp_path) or "would skip" in caplog.text,
+                manager if is_repeated else None,
+            )
             raise Killed
 
     train(tmp_path, 1)
     with pytest.raises(Killed):
         train(tmp_path, 5, after=after, checkpoint_keep=1)
-    assert reasons(tmp_path) == [(3, "validation"), (1, "final")]
+    assert reasons(tmp_path) == [(3, "validation")] * is_repeated + [(1, "final")]
     torch.testing.assert_close(train(tmp_path, 5), plain_torch(5), rtol=0, atol=0)
-    assert "was written during a validation" in caplog.text
 
 
 def test_the_checkpoint_at_the_exit_replaces_the_one_from_the_validation(tmp_path: Path) -> None:
@@ -53,7 +57,7 @@ def test_the_checkpoint_at_the_exit_replaces_the_one_from_the_validation(tmp_pat
             backward(model, optimizer.zero_grad())
             optimizer.step()
             if is_preempted:
-                validate_until(model, lambda: stored(tmp_path))
+                validate_until(model, lambda: stored(tmp_path), manager)
             schedule.step()
             if is_preempted:
                 with pytest.raises(ftkit.Left):
@@ -81,9 +85,9 @@ def test_weights_that_were_swapped_in_for_the_validation_are_not_saved(
 ) -> None:
     """A resumed job would otherwise continue from the moving average."""
 
-    def after(_: object, model: torch.nn.Module) -> None:
+    def after(manager: ftkit.Manager, model: torch.nn.Module) -> None:
         swap(model)
-        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path))
+        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path), manager)
         raise Killed
 
     with pytest.raises(Killed):
@@ -111,7 +115,7 @@ def test_a_swap_of_one_row_of_one_of_many_layers_is_not_saved(
         model[1].unused.data[0].mul_(0.99)
         if twin == "resized":
             model[2].unused.data = model[2].unused.data[:4]
-        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path))
+        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path), manager)
         raise Killed
     assert stored(tmp_path) == []
 
@@ -127,19 +131,19 @@ def test_replicas_that_are_killed_in_a_validation_resume_exactly(
 ) -> None:
     """The ranks get the signal at different batches. A replica that does not validate waits in a step."""
     run = Job(cluster(etcd_url), etcd_url)
-    arguments = ("--kind", kind, "--epochs", 1)
+    arguments = ("--kind", kind, "--epochs", 2, "--validate", "nobody:0")
     expected = run.cluster.wait_end(run.start(2, *arguments, min_replicas=2, checkpoint_dir=""))[0]
     run.empty_etcd()
 
-    first = run.start(2, *arguments, "--validate", f"{validating}:3", min_replicas=2)
+    first = run.start(2, *arguments, "--validate", f"{validating}:8", min_replicas=2)
     run.cluster.wait(lambda: first[0].events("validating"), "the validation", first)
     for group in first:
         group.signal(signal.SIGTERM)
         time.sleep(0.3)
-    run.cluster.wait(lambda: run.steps() == [3], "the checkpoint", first)
+    run.cluster.wait(lambda: run.steps() == [8], "the checkpoint", first)
     run.stop(first)
     run.empty_etcd()
 
     second = run.start(2, *arguments, min_replicas=2)
     assert run.cluster.wait_end(second)[0] == expected
-    assert resumed_at(second) == {3}
+    assert resumed_at(second) == {8}

@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 import torch
 
+import ftkit
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.manager import adapter_interface
 from ftkit.runtime import validation
 
 
@@ -26,12 +28,19 @@ def short_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(validation, "PAUSE_S", 0.0)
 
 
-def validate_until(model: torch.nn.Module, is_done: Callable[[], object]) -> None:
+def validate_until(
+    model: torch.nn.Module, is_done: Callable[[], object], manager: ftkit.Manager | None = None
+) -> None:
+    """With `manager`, report the validation as a Trainer's adapter does."""
+    if manager is not None:
+        adapter_interface(manager).declare_validation()
     os.kill(os.getpid(), signal.SIGTERM)
     model.eval()
     deadline = time.monotonic() + 20
     while not is_done():
         assert time.monotonic() < deadline
+        if manager is not None:
+            adapter_interface(manager).before_validation_batch()
         with torch.inference_mode():
             pickle.loads(pickle.dumps(copy.deepcopy(model)))(torch.ones(2, 4))
             model(torch.ones(2, 4))

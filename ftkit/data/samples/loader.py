@@ -44,10 +44,6 @@ _ENDLESS = (
     "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
     "it inside `for epoch in manager.epochs(n)`, or pass epochs=n; epochs=None turns this warning off"
 )
-_READ_EARLY = (
-    "loader.epoch was read before this replica joined the job, so a restarted replica gets 0. Use `for epoch "
-    "in manager.epochs(n)`, or call manager.join() first"
-)
 
 _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
     "drop_last": (
@@ -465,10 +461,10 @@ class DataLoader:
         """The epoch that the job has reached in the data, counted from 0.
 
         Only committed steps advance it. With DiLoCo and LocalSGD, this replica's own steps count at once,
-        whereas its peers' steps count only after the next synchronization.
+        whereas its peers' steps count only after the next synchronization. Reading it joins the job.
         """
         if not (self._runtime.joined or self._runtime.allocator is not None):
-            loops_of(self._manager).warn(_READ_EARLY)
+            self._manager.join()
         return self._reached // self._stream.length
 
     @property

@@ -437,7 +437,11 @@ class Checkpointer(Feature):
         with self._stalling():
             try:
                 has_state = rank.plan is not None and rank.held >= rank.plan.version and self._claim.token
-                is_unfit = not has_state or rank.version.step <= 0
+                # A resume could neither repeat such an iteration nor complete it.
+                is_half_done = rank.loop.is_intact and not (rank.loop.is_at_top or rank.loop.can_undo)
+                is_unfit = (
+                    not has_state or rank.version.step <= 0 or (is_half_done and reason is not Reason.FINAL)
+                )
                 if connections.agree([is_unfit], timeout_s=self._settings.heal_timeout)[0]:
                     return False
                 members = self._quorums.members()

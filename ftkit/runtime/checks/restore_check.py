@@ -8,7 +8,6 @@ docs/gpus.md lists the limits of sharded tensor subclasses, such as quantized we
 
 from __future__ import annotations
 
-import logging
 from itertools import filterfalse
 
 import torch
@@ -16,7 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.core.rank import Rank
 from ftkit.core.role import Role
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, FtkitError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.moments import is_hidden
@@ -25,8 +24,6 @@ from ftkit.runtime.state.tree import tensors_in
 from transport import UnsupportedState
 from transport.state.subclasses import is_wrapper, recipe_of
 from transport.state.tree import flatten
-
-logger = logging.getLogger(__name__)
 
 _STEPS = (2, 32)
 """After how many steps of this process the check is due. A loss scaler may skip the first updates."""
@@ -83,8 +80,12 @@ class StateProbe:
             self._check(self._save())
         except UnsupportedState as error:
             raise ConfigError(f"a replica that joins or resumes could not restore the {error}") from None
-        except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
-            logger.warning("could not collect the state that a joining replica would need: %r", error)
+        except FtkitError:
+            raise
+        except Exception as error:  # The script's callbacks raise errors of any type.
+            raise ConfigError(
+                f"could not collect the state that a join or a resume needs: {error!r}"
+            ) from error
 
     @rare_collections()
     def _check(self, saved: object) -> None:

@@ -161,8 +161,7 @@ class Departure:
         if self._rank.loop.place and why != FINISHED and not self.finished:
             logger.warning(
                 "%s leaves after update %d of an iteration that may have more. A leaving replica gets at "
-                "most %g s to complete its iteration. A job that resumes from this step repeats the "
-                "iteration, but skips its rest if it has no savepoint",
+                "most %g s to complete its iteration. A job that resumes repeats the iteration",
                 self._settings.replica_id,
                 self._rank.loop.place,
                 ITERATION_S,

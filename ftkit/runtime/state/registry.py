@@ -27,7 +27,7 @@ from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_objects import pack_objects, unpack_objects
-from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of, prepare_optimizer_state
+from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.rewind import Rewind
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
 from ftkit.runtime.state.structure.describe import Declared, Description
@@ -35,8 +35,8 @@ from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.structure.strides import adopt_strides, align_fused_state, strides_of
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
-from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
+from ftkit.runtime.state.tree import map_tensors, tensors_in
 from ftkit.runtime.state.tuning import Tuning
 from ftkit.runtime.state.untrained import unmark
 from transport.errors import UnsupportedState
@@ -122,7 +122,6 @@ class StateRegistry:
         self.hyperparameters = Hyperparameters()
         self._saved_schedulers: Callable[[], Iterable[object]] = tuple
         self.tuning = Tuning()
-        self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self._postponing: list[Callable[[], bool]] = []
         self.before_save: list[Callable[[], None]] = []
@@ -256,9 +255,6 @@ class StateRegistry:
         with self._calling(contexts=self._around_save):
             state = {name: self._parts[name][1]() for name in sorted(self._parts)}
             structure = {STRUCTURE: self.structure()} if has_structure else {}
-        if not self._has_looked:
-            self._has_looked = True
-            self._look_for_schedules(state)
         return pack_objects(state, self._optimizers) | structure
 
     def save_for_check(self) -> dict[str, object]:
@@ -293,24 +289,6 @@ class StateRegistry:
     def structure(self) -> dict[str, Any]:
         """Return the description of the models and optimizers that `save` adds to the state."""
         return Description(self._declared, self._optimizers).as_state()
-
-    def _look_for_schedules(self, state: object) -> None:
-        """Warn if a learning rate scheduler is in use but is missing from `state`.
-
-        A joining replica would otherwise restart the schedule. The key `initial_lr` proves no scheduler,
-        because scripts that compute the rate from the step use it too. It is the only trace of timm's
-        schedulers, so it counts if the script has imported them.
-        """
-        nested = [one for optimizer in self._optimizers for one in nested_optimizers(optimizer).values()]
-        is_scheduled = any(map(has_scheduler, (*self._optimizers, *nested, *self._wrappers)))
-        if "timm.scheduler" in sys.modules:
-            is_scheduled |= any("initial_lr" in one.param_groups[0] for one in self._optimizers)
-        if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
-            logger.warning(
-                "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
-                "A replica that rejoins would train with a different rate and diverge. Prepare or set up "
-                "the scheduler together with the optimizer, or add it to the manager's state"
-            )
 
     def is_rebuild(self, state: object, own: object = None) -> bool:
         """Return whether loading `state` would change the structure of the models or optimizers.
@@ -667,11 +645,6 @@ def _structure_of(state: object) -> object:
     """Return the text that describes the structure of a state's models and optimizers, or None."""
     description = state.get(STRUCTURE) if isinstance(state, Mapping) else None
     return description.get("structure") if isinstance(description, Mapping) else None
-
-
-def _has_key(state: object, keys: set[str]) -> bool:
-    """Return whether any dict in a state has one of these keys."""
-    return any(isinstance(part, Mapping) and not keys.isdisjoint(part) for part in walk(state))
 
 
 def _misfit(name: str, error: Exception) -> JobMismatch:

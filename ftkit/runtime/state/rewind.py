@@ -10,17 +10,15 @@ until the code has once changed them.
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
+from ftkit.errors import FtkitError
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors, sketch
 from ftkit.runtime.state.tree import memory_of, tensors_in
 from transport.state.subclasses import clone
-
-logger = logging.getLogger(__name__)
 
 MOST_BYTES = 2**30
 """How many bytes of tensors are copied to host memory, smallest first, before any is known to change."""
@@ -28,8 +26,8 @@ MOST_TRAINED_BYTES = 2**24
 """The same limit for the trained models and their optimizers, which normally change only in a step."""
 
 _TOO_LARGE = (
-    "the script has changed large tensors at the end of this epoch, of which ftkit has no earlier copy. A "
-    "replica that continues from the state as it is now will repeat that change"
+    "the script has changed large tensors at the end of this epoch, of which ftkit has no earlier copy, so "
+    "the state cannot be saved or sent until the epoch has ended"
 )
 
 
@@ -53,6 +51,7 @@ class Rewind:
         """Each copied tensor by its place, with the copy. Holding it keeps that place from being reused."""
         self._sketches: dict[object, tuple[torch.Tensor, torch.Tensor]] = {}
         self._is_repeated: Callable[[], bool] = bool
+        self._error: Exception | None = None
         self.is_interrupted = False
         """Whether this replica saves during a validation, or has done so since the mark."""
 
@@ -63,14 +62,12 @@ class Rewind:
     def mark(self, is_repeated: Callable[[], bool]) -> None:
         """Remember the current state. All ranks of the group must call this method (invariant H5)."""
         self.clear()
+        self._is_repeated = is_repeated
         try:
             self._parts = _copy(self._save(), _alias)
         except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
-            logger.warning(
-                "could not collect the state from which a resume would repeat this code: %r", error
-            )
+            self._error = error
             return
-        self._is_repeated = is_repeated
         trained = set(map(memory_of, plain_tensors(self._trained())))
         tensors = {memory_of(tensor): tensor for tensor in plain_tensors(tensors_in(self._parts))}
         room = {False: MOST_BYTES, True: MOST_TRAINED_BYTES}
@@ -94,8 +91,10 @@ class Rewind:
         """Return what a receiver needs in place of the live `state`. Unchanged tensors are not copied."""
         if not self.is_repeated():
             return state
+        if self._error is not None:
+            raise FtkitError(f"could not copy the state at the start of this code: {self._error!r}")
         if self.lost():
-            logger.warning(_TOO_LARGE)
+            raise FtkitError(_TOO_LARGE)
         before = _copy(self._parts, self._before)
         return {name: before.get(name, part) for name, part in state.items()}
 

@@ -19,6 +19,10 @@ from ftkit.runtime.quorum.quorums import Quorums
 logger = logging.getLogger(__name__)
 
 _OF_ANOTHER_RANK = "another rank has found a mistake in the script, and its error says what to change"
+_UNSENDABLE = (
+    "a join or a resume would forget %s, because it holds something other than tensors, numbers, strings and "
+    "containers of them. Convert that value there, or leave it out"
+)
 
 
 class Refusals(Feature):
@@ -29,7 +33,8 @@ class Refusals(Feature):
         self._own: dict[str, str] = {}
         """Each reason, and the same text with the script's line."""
         self._agreed = ""
-        self._spoils_resume = False
+        self._of_resume: set[str] = set()
+        """The reasons that also stop a single replica."""
         self.follows_torchft = False
         """Whether the program is written for torchft, which would run it in spite of these findings."""
 
@@ -39,22 +44,29 @@ class Refusals(Feature):
         quorum = self._quorums.quorum
         return max(self._quorums.settings.planned_replicas, len(quorum.members) if quorum else 0) > 1
 
-    @property
-    def _may_stop(self) -> bool:
+    def _stops(self, reason: str) -> bool:
         """A single replica trains as it would without ftkit, so it gets a warning until a peer joins it."""
-        return (self.has_several_replicas or self._spoils_resume) and not self.follows_torchft
+        return (self.has_several_replicas or reason in self._of_resume) and not self.follows_torchft
+
+    def _due(self) -> str:
+        return "\n".join(text for reason, text in self._own.copy().items() if self._stops(reason))
 
     def add(self, reason: str) -> None:
         """Stop the job at its next vote. `reason` says what is wrong, and what to change."""
         if reason not in self._own:
             self._own[reason] = _with_line(reason)
-            if not self._may_stop:
+            if not self._stops(reason):
                 logger.warning("%s", reason)
 
     def add_for_resume(self, reason: str) -> None:
         """Call `add` for a state that would be forgotten, which also stops a single replica that resumes."""
-        self._spoils_resume |= self._quorums.settings.checkpoint_dir is not None
+        if self._quorums.settings.checkpoint_dir is not None:
+            self._of_resume.add(reason)
         self.add(reason)
+
+    def add_unsendable(self, what: str) -> None:
+        """Call `add_for_resume` for a part of a framework's state that no heal or checkpoint can hold."""
+        self.add_for_resume(_UNSENDABLE % what)
 
     def stop(self, reason: str) -> bool:
         """Stop the job in the running vote, and return whether that is allowed.
@@ -62,13 +74,13 @@ class Refusals(Feature):
         Call this from `Feature.approves`, with a finding that all ranks have read from the ballot.
         """
         self.add(reason)
-        if self._may_stop:
+        if self._stops(reason):
             self._agree()
-        return self._may_stop
+        return self._stops(reason)
 
     def ballot(self) -> Numbers:
         """Return whether this rank has a reason to stop."""
-        return Numbers(job=(bool(self._own) and self._may_stop,))
+        return Numbers(job=(bool(self._own and self._due()),))
 
     def approves(self, reduced: Numbers) -> bool:
         """Reject the step if any rank has a reason."""
@@ -78,7 +90,7 @@ class Refusals(Feature):
 
     def _agree(self) -> None:
         """Learn the peers' reasons. The exchange also keeps a rank from exiting before they have the vote."""
-        own = "\n".join(self._own.copy().values())
+        own = self._due()
         theirs: list[bytes] = []
         with suppress(GroupError):
             theirs = self._quorums.connections.votes.all_gather(own.encode(errors="replace"))
@@ -91,8 +103,8 @@ class Refusals(Feature):
 
     def check_end(self) -> None:
         """Raise `ConfigError` for a reason that no vote has carried, because training has ended."""
-        if self._own and self._may_stop:
-            raise ConfigError("\n".join(self._own.values()))
+        if due := self._due():
+            raise ConfigError(due)
 
 
 def _with_line(reason: str) -> str:

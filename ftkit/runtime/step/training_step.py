@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from torch.distributed import Work
 
@@ -220,6 +220,18 @@ class TrainingStep:
             return
         if self.quorums.fail(error, own=True) and at_once and self._computing:
             self._salvager.wake()
+
+    @property
+    def has_error(self) -> bool:
+        """Whether an error has failed the latest step, as opposed to a check or a step that never counts."""
+        is_counted = not (self.is_uncounted or self.rank.role is Role.REHEARSING)
+        return is_counted and (self.collectives.failed or bool(self.rank.error))
+
+    def abandon_state(self, reason: str) -> NoReturn:
+        """Exit with a state that no peer and no checkpoint may get, because a failure has left a trace."""
+        self.rank.begin_heal()  # I5
+        self._tell()
+        raise FtkitError(f"this replica must restart, so that it heals or resumes: {reason}")
 
     # -- the step ----------------------------------------------------------------------------------
 

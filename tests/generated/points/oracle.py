@@ -106,6 +106,8 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
         for epoch in complete:
             if epochs.count(epoch) == planned.count(epoch) - 1:
                 planned.remove(epoch)
+    if shape.poisoned and shape.loop == "loader" and set(uses.values()) == {EPOCHS}:
+        planned = planned[: max(len(epochs), len(planned) - 1)]  # So does a single loop over all passes.
     is_right = epochs == planned if _has_fixed_length(shape) else set(epochs) == set(planned)
     _require(is_right and epochs == sorted(epochs), f"epochs: the iterations are in the epochs {epochs}")
 

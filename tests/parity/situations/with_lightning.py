@@ -191,7 +191,21 @@ class Average:
 @situation(kind="loaders", moment="in_backward")
 def average_that_is_updated_before_zero_grad(run):
     """The hook precedes the vote, so it runs again in a repeated step."""
+    return fit_with_average(run)
 
+
+@situation(kind="loaders", moment="in_backward", step=3)
+def averages_that_are_updated_within_and_between_accumulated_batches(run):
+    """A repeated step runs `on_before_zero_grad` again, but not the hooks between its batches."""
+
+    class Counts(L.Callback):
+        def on_train_batch_end(self, trainer, module, *_):
+            module.batches.state["count"] += 1
+
+    return fit_with_average(run, callbacks=[Counts()], accumulate_grad_batches=2)
+
+
+def fit_with_average(run, **options):
     class Averaging(Module):
         def on_before_zero_grad(self, optimizer):
             weight = next(self.parameters()).detach()
@@ -201,8 +215,8 @@ def average_that_is_updated_before_zero_grad(run):
             self.average.state["count"] += 1
 
     module = Averaging()
-    module.average = Average()
-    return fit(run, module) | module.average.state
+    module.average, module.batches = Average(), Average()
+    return fit(run, module, **options) | module.average.state | {"batches": module.batches.state["count"]}
 
 
 class Curriculum(torch.utils.data.Dataset):

@@ -45,6 +45,24 @@ def callback_with_an_ema_and_a_counter(run):
     return found | {"ema": tensors_of(averages.model), "sums": averages.sums, "count": averages.num_steps}
 
 
+class Follows(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, model, **_):
+        weight = next(model.parameters()).detach()
+        mean = model.holder.mean
+        getattr(mean, "to_local", lambda: mean)().lerp_(
+            getattr(weight, "full_tensor", lambda: weight)().sum(), 0.2
+        )
+
+
+@situation(kind="healing", moment="in_backward")
+def teacher_that_moves_before_the_trainers_update(run):
+    """The callback precedes the vote, so it runs again in a repeated step."""
+    model = Regression()
+    model.holder = torch.nn.Module()
+    model.holder.mean = torch.nn.Parameter(torch.zeros(2, dtype=X.dtype), requires_grad=False)
+    return fit(run, model, rows(), Follows())
+
+
 class Allocate(transformers.TrainerCallback):
     def on_optimizer_step(self, args, state, control, model, **_):
         model.base_model.update_and_allocate(state.global_step)

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
-from types import ModuleType
 
 import pytest
-import torch
 
-from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime.cluster import Cluster
 from tests.support.ranks import start_group
 
@@ -46,27 +42,3 @@ def test_a_state_callback_may_use_a_collective_of_its_group(cluster: MakeCluster
         same = hashes[0].keys() & hashes[1].keys()
         assert same
         assert all(hashes[0][v] == hashes[1][v] for v in same)
-
-
-@pytest.mark.parametrize("saved", [{}, {"base_values": [0.1]}])
-def test_a_base_rate_counts_as_a_scheduler_if_timms_are_imported(saved, caplog, monkeypatch) -> None:
-    """They do not wrap the optimizer's `step`, as torch's do. timm is not among the tests' dependencies."""
-    monkeypatch.setitem(sys.modules, "timm.scheduler", ModuleType("timm.scheduler"))
-    registry = StateRegistry()
-    registry.declare_optimizer(torch.optim.SGD([{"params": [torch.ones(1)], "initial_lr": 0.1}]))
-    registry.register("user", lambda _: None, lambda: saved)
-    registry.save()
-    assert ("the learning rate follows a schedule" in caplog.text) == (not saved)
-
-
-def test_a_scheduler_missing_from_the_state_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
-    """A restarted replica would restart the schedule, and its weights would diverge."""
-    optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
-    schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)
-    for parts in ([optimizer, schedule], [optimizer]):
-        registry = StateRegistry()
-        registry.declare_optimizer(optimizer)
-        registry.register("user", lambda _: None, lambda parts=parts: [part.state_dict() for part in parts])
-        registry.save()
-        registry.save()
-        assert caplog.text.count("the learning rate follows a schedule") == (schedule not in parts)
