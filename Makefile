@@ -159,6 +159,7 @@ generated-pairs: $(STAMP)
 	@mkdir -p $(JOURNALS)
 	@$(BIN)/python scripts/generate.py --pairs --start $(SEED) --journal $(JOURNALS)/pairs.jsonl $(ARGS)
 	@$(BIN)/python scripts/generate.py --pairs --planned-batch --start $(SEED) --journal $(JOURNALS)/planned.jsonl $(ARGS)
+	@$(BIN)/python scripts/generate.py --quirks $(ARGS)
 	@$(BIN)/python scripts/generate.py --pairs --local --start $(SEED) --journal $(JOURNALS)/local.jsonl $(ARGS)
 
 # The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.

@@ -127,11 +127,11 @@ class Left(SystemExit):
 
     The replica cannot save during the validation in the following cases, and saves at its next step instead:
 
-    * The script has changed weights between the last step and the validation, and a resume would not run that
-      code again. A resume does run the code after an epoch's data loop again, and also the callbacks before
-      an evaluation that Hugging Face's `eval_strategy` has asked for. Under Lightning, ftkit treats a change
-      before the validation's own hooks as training, and saves it, unless it affects all weights. In any other
-      place, make a lasting change in a hook of the optimizer.
+    * A resume would skip the code after the validation. It repeats that code only under a `Trainer`, and
+      after the data loop in `manager.epochs`.
+    * Hugging Face's callbacks have changed weights before an evaluation that `eval_strategy` has not asked
+      for. Under Lightning, ftkit treats a change before the validation's own hooks as training, and saves it,
+      unless it affects all weights.
     * The script has replaced weights since the last step, for example with a moving average, and ftkit has no
       copy of the trained values. ftkit makes a limited copy when an epoch's data loop ends, and when a
       `Trainer`'s validation begins. It holds up to 16 MiB of the trained models and optimizers, up to 1 GiB
@@ -149,11 +149,8 @@ class Left(SystemExit):
     ways:
 
     * The global random generators may give other numbers.
-    * A loop without `manager.epochs` or a `Trainer` may skip the code between the validation and the next
-      step once.
     * Lightning repeats the end of the epoch. ftkit restores the values of `self.log` for that, but not
-      torchmetrics or lists of outputs. If a hook fails because those are missing, ftkit logs the error, and
-      continues.
+      torchmetrics. If a hook fails because those are missing, the job stops.
     * Hugging Face may call `on_epoch_end` twice for the last epoch.
     """
 

@@ -4,6 +4,7 @@ python scripts/generate.py --pairs
 python scripts/generate.py --pairs --local
 python scripts/generate.py --pairs --planned-batch
 python scripts/generate.py --pairs --device cuda
+python scripts/generate.py --quirks
 python scripts/generate.py --pairs --row 17 --shrink
 python scripts/generate.py --seeds 200 --start 0
 python scripts/generate.py --seed 17 --show
@@ -69,6 +70,9 @@ def main() -> int:
     parser.add_argument("--pairs", action="store_true", help="run each pair of features instead of seeds")
     parser.add_argument("--local", action="store_true", help="let --pairs cover local training only")
     parser.add_argument("--planned-batch", action="store_true", help="let --pairs cover that setting only")
+    parser.add_argument(
+        "--quirks", action="store_true", help="run the scripts whose parts influence each other"
+    )
     parser.add_argument("--row", type=int, nargs="+", default=[], help="run these rows of --pairs only")
     parser.add_argument(
         "--journal", type=Path, help="keep the verdicts in this file, and skip the scripts that have passed"
@@ -89,6 +93,7 @@ def main() -> int:
     if special and (not arguments.pairs or arguments.device != "cpu" or len(special) > 1):
         parser.error("--local and --planned-batch need --pairs, run on the CPU, and exclude each other")
     arguments.array = special[0] if special else ARRAYS[arguments.device]
+    arguments.spec += planned.quirks() * arguments.quirks
     seeds = range(arguments.start, arguments.start + arguments.seeds)
     specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
     specs = {name: replace(spec, device=arguments.device) for name, spec in specs.items()}
@@ -128,7 +133,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         except Exception as error:  # One unforeseen record must not end a run of hours.
             traceback.print_exc()
             verdict = Verdict("failed", f"judge: {error!r}")
-        if verdict.outcome == "refused" and not pairs.refused_pair(spec, verdict):
+        if verdict.outcome == "refused" and not (pairs.refused_pair(spec, verdict) or spec.breaks_a_rule):
             verdict = Verdict("failed", f"refusal: {verdict.reason}")
         if verdict.outcome != "failed":
             shutil.rmtree(folder, ignore_errors=True)

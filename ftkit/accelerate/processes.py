@@ -161,7 +161,8 @@ class Processes:
 
         if reduction == "none":
             return tensor
-        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
+        with self._planned.averaging(is_even=reduction == "mean"):
+            return recursively_apply(reduce_one, tensor, error_on_other_type=True)
 
     def pad_across_processes(
         self, tensor: Any, dim: int = 0, pad_index: float = 0, pad_first: bool = False

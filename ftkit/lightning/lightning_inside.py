@@ -288,11 +288,37 @@ def keep_gradients(closure: Any) -> None:
         closure._zero_grad_fn = None
 
 
-def reset_beforehand(closure: Any) -> AbstractContextManager[None]:
-    """Clear the gradients now if Lightning's closure would, and return a context in which it does not."""
-    if closure._zero_grad_fn is not None:
-        closure._zero_grad_fn()
-    return patched(closure, _zero_grad_fn=None)
+@contextmanager
+def reset_beforehand(trainer: Any, closure: Any) -> Iterator[None]:
+    """Clear the gradients before the block if Lightning's closure would, and keep it from doing so.
+
+    `on_before_zero_grad` follows the block, as it follows `training_step`, and sees the old gradients.
+    """
+    loop = trainer.fit_loop.epoch_loop.automatic_optimization
+    reset = closure._zero_grad_fn
+    hooked: list[Any] = []
+    owners = [trainer.lightning_module, *trainer.callbacks]
+    is_used = reset is not None and any(_overrides(owner, "on_before_zero_grad") for owner in owners)
+    old = {p: p.grad for p in trainer.lightning_module.parameters()} if is_used else {}
+    if reset is not None:
+        with patched(loop, _on_before_zero_grad=hooked.append):
+            reset()
+    with patched(closure, _zero_grad_fn=None):
+        yield
+    if is_used:
+        new = {p: p.grad for p in old}
+        _set_gradients(old)
+        loop._on_before_zero_grad(*hooked)
+        _set_gradients(new)
+
+
+def _overrides(owner: Any, hook: str) -> bool:
+    return getattr(getattr(owner, hook), "__qualname__", "") not in (f"ModelHooks.{hook}", f"Callback.{hook}")
+
+
+def _set_gradients(gradients: dict[Any, Any]) -> None:
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
 
 
 def extending_closures(trainer: Any, make: Callable[..., Any]) -> AbstractContextManager[None]:

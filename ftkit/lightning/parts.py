@@ -146,10 +146,14 @@ class PartRunner:
         plugin = self._trainer.precision_plugin
         parts = self.item()
         # `on_after_backward` runs once, because it would otherwise see the sum of only some parts.
-        with inside.reset_beforehand(closure), patched(plugin, post_backward=lambda loss, _: loss):
+        with (
+            inside.reset_beforehand(self._trainer, closure),
+            patched(plugin, post_backward=lambda loss, _: loss),
+        ):
             for _, batch in parts.run():
                 with patched(self._trainer.strategy, part_batch=[batch]):
                     result = run()
         if result.closure_loss is not None:
             plugin.post_backward(result.closure_loss, self._trainer.lightning_module)
+        self._trainer.strategy.end_passes()
         return result

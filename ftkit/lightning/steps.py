@@ -174,9 +174,13 @@ class Steps(CommonStrategy):
             passes_of(self.manager).mute_filler(closure_loss)
         with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
             output = super().backward(closure_loss, optimizer, *args, **kwargs)
+        self.end_passes()
+        return output
+
+    def end_passes(self) -> None:
+        """Record that the hooks between two accumulated batches may follow, which a repeat skips."""
         if self._accumulates:
             self._body.pause()
-        return output
 
     @uncompiled  # With manual optimization, a compiled `training_step` makes this call.
     def optimizer_step(

@@ -53,7 +53,7 @@ _Key = tuple[int, str]
 
 
 class _Entry(NamedTuple):
-    """A parameter, a buffer, or the whole state of an object."""
+    """A parameter, a buffer, an attribute, or the whole state of an object."""
 
     key: _Key
     save: Callable[[], Any]
@@ -193,7 +193,7 @@ class Body(Feature):
                 one.save(),
                 None if is_large and one.key not in self._written else Savepoint(on_host=True),
             )
-            for one, is_large in self._entries()
+            for one, is_large in self._entries(with_tensors=True)
         ]
 
     def restore(self) -> None:
@@ -205,8 +205,11 @@ class Body(Feature):
                 self._step.abandon_state(_SPOILED % kept.entry.key[1])
             kept.point.restore()
 
-    def _entries(self) -> Iterator[tuple[_Entry, bool]]:
-        """Yield each entry that nothing else restores, and whether it is a large weight."""
+    def _entries(self, *, with_tensors: bool = False) -> Iterator[tuple[_Entry, bool]]:
+        """Yield each entry that nothing else restores, and whether it is a large weight.
+
+        A probe leaves out the tensors in plain attributes, because most that a pass sets are its outputs.
+        """
         passes = self._step.passes
         parts = [part for part in self._parts() if not isinstance(part, _OWN_RULES)]
         others = [buffer for replica in passes.replicas for buffer in replica.own_buffers()]
@@ -223,12 +226,14 @@ class Body(Feature):
         )
         left_out = _memory(others)
         not_whole = left_out | _memory(trained)
-        for entry in {one.key: one for part in parts for one in _entries_of(part, not_whole)}.values():
+        for entry in {
+            one.key: one for part in parts for one in _entries_of(part, not_whole, with_tensors)
+        }.values():
             if not (memory := _memory(entry.save())) & left_out:
                 yield entry, bool(memory & large)
 
 
-def _entries_of(part: Any, not_whole: set[object]) -> Iterator[_Entry]:
+def _entries_of(part: Any, not_whole: set[object], with_tensors: bool) -> Iterator[_Entry]:
     """Yield an object's entries. A module's `state_dict` is avoided, because its hooks may have effects."""
     kind = type(part)
     if isinstance(part, nn.Module):
@@ -237,6 +242,9 @@ def _entries_of(part: Any, not_whole: set[object]) -> Iterator[_Entry]:
             for name, weight in module.named_parameters(recurse=False):
                 if isinstance(weight, DTensor) or not is_sharded:  # FSDP frees the weights that it gathers.
                     yield _Entry((id(module), name), partial(lambda one: one, weight))
+            table = {} if hasattr(module, "distributed_available_fn") else vars(module)
+            for name in [name for name, value in table.items() if _is_data(value, with_tensors)]:
+                yield _Entry((id(module), name), partial(table.get, name), partial(table.__setitem__, name))
             buffers = buffers_of(module)
             for name in buffers:
                 yield _Entry(
@@ -250,6 +258,10 @@ def _entries_of(part: Any, not_whole: set[object]) -> Iterator[_Entry]:
     with suppress(Exception):  # As in a heal or a checkpoint, a failing callback does not stop training.
         if not _memory(part.state_dict()) & not_whole:
             yield _Entry((id(part), kind.__name__), part.state_dict, part.load_state_dict)
+
+
+def _is_data(value: object, with_tensors: bool) -> bool:
+    return type(value) in (int, float) or (with_tensors and type(value) is Tensor and not value.requires_grad)
 
 
 def _tensors(state: object) -> Iterator[Tensor]:

@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.preparation.group import gather_in_group
 from ftkit.preparation.prepared import holds_shards, place_of
 
@@ -32,7 +32,10 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
         reduced = found.amax(0) if kind == "max" else found.amin(0)
     else:
         values = [1.0, *own.flatten().tolist()]
-        with adapter_interface(manager).channel() as channel:
+        with (
+            adapter_interface(manager).channel() as channel,
+            passes_of(manager).planned.averaging(is_even=True),
+        ):
             count, *sums = channel.settle("sum", channel.totals(values)) or _alone(manager, values)
         factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor

@@ -296,9 +296,9 @@ class Job(_Processes):
         if not failed or (unless and unless.exists()):
             return
         error = failed[0].error()
-        if error.startswith("ConfigError") and not any(
-            one.notes("commit") or one.notes("step") for one in self.processes
-        ):
+        allowed = self.spec.quirk == "teacher"  # Its first step changes no weight of the teacher.
+        steps = (len(one.notes("commit") + one.notes("step")) for one in self.processes)
+        if error.startswith("ConfigError") and max(steps) <= allowed:
             raise Refused(error)
         raise Broken(f"crash: {error} ({failed[0].order['name']})")
 

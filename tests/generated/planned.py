@@ -17,7 +17,7 @@ from tests.generated import pairs
 from tests.generated.features import DIMENSIONS, LOADERS, ONE_GROUP, Row, name_of, row_of, spec_of, timed
 from tests.generated.judge import Verdict
 from tests.generated.pairs import Pair
-from tests.generated.spec import BATCH, FRONTS, Spec
+from tests.generated.spec import BATCH, FRONTS, OWN_LOOP, Fault, Spec
 
 _FIXED = {"planned_batch": True}
 _WITHOUT_ABSENCE = {"waits", *ONE_GROUP}
@@ -81,6 +81,16 @@ def inexpressible() -> dict[Pair, str]:
 def array(seed: int = 0) -> list[Spec]:
     """Return scripts that hold all pairs which can be expressed."""
     return cover(missing({}), seed)
+
+
+def quirks() -> list[Spec]:
+    """Return scripts in which one part may influence the next. Each must be refused, or be equal."""
+    killed = Spec(loader="shuffle", epochs=2, samples=96, faults=(Fault("kill", 3, absence=4),))
+    kinds = [*product(FRONTS, ("teacher", "gradient")), *product(OWN_LOOP, ("skips",)), ("plain", "sums")]
+    return [
+        *(replace(killed, front=front, quirk=quirk, planned_batch=True) for front, quirk in kinds),
+        *(replace(killed, front=front, quirk="teacher") for front in FRONTS),
+    ]
 
 
 def cover(wanted: list[Pair], seed: int) -> list[Spec]:

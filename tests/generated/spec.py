@@ -122,6 +122,9 @@ class Spec:
     """The last fault ends all replicas, and the job then has one replica "fewer" or "more"."""
     augments: bool = False
     """Whether the model adds noise to its inputs. No oracle can repeat that noise."""
+    quirk: str = "none"
+    """The forward pass moves a "teacher" that starts equal to the model, or reads a "gradient". The loop over
+    the parts "sums" its losses in a variable, or "skips" some backward passes."""
     noisy: bool = False
     """Whether one gradient has a random relative error of 2e-7, as it would on a GPU."""
     replicas: int = 2
@@ -208,6 +211,11 @@ class Spec:
         """Whether a rank may have to run an absent one's batches."""
         has_other_size = (self.plan, self.resumes_on) != ("replicas", "same")
         return self.planned_batch and self.replicas > 1 and (has_other_size or not self.waits)
+
+    @property
+    def breaks_a_rule(self) -> bool:
+        """Whether the result would depend on how many parts a rank runs, so that ftkit may refuse it."""
+        return self.has_parts and self.quirk in ("teacher", "gradient", "sums")
 
     @property
     def divides_stream(self) -> bool:

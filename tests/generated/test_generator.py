@@ -43,7 +43,7 @@ def test_the_seeds_vary_every_field_and_mostly_keep_the_default_settings():
     of_pairs |= {"device", "pin_memory", "autocast", "fused"}
     of_pairs |= {"compiles", "recomputes", "keeps_gradients", "persistent_workers", "stops_gc", "per_token"}
     of_pairs |= {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
-    of_pairs |= {"state", "counts_first", "has_default_plan"}
+    of_pairs |= {"state", "counts_first", "has_default_plan", "quirk"}
     assert fixed - of_pairs == {"augments", "noisy"}, "only the ports for the check have these"
     assert sum(spec.has_default_settings for spec in SPECS) >= len(SPECS) / 2
     assert len({(spec.front, fault.kind) for spec in SPECS for fault in spec.faults}) == len(FRONTS) * 6

@@ -78,7 +78,7 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
     of_local_pairs = {"by_hand", "fragments", "delay", "alpha", "drops_overlap", "outer", "outer_scheduler"}
     of_local_pairs |= {"state", "counts_first"}
     of_devices = {"device", "pin_memory"}
-    of_plans = {"planned_batch", "has_default_plan", "plan", "resumes_on"}
+    of_plans = {"planned_batch", "has_default_plan", "plan", "resumes_on", "quirk"}
     assert fixed - of_local_pairs - of_devices - of_plans == {"augments", "noisy"}
     for spec in array:
         assert not objection(spec)

@@ -55,6 +55,15 @@ def test_the_search_fails_only_with_a_planted_bug(bug, etcd_url, tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(
+    "spec", planned.quirks(), ids=lambda one: f"{one.front}-{one.quirk}-{one.planned_batch}"
+)
+def test_a_part_that_influences_the_next_is_refused_or_harmless(spec, etcd_url, tmp_path):
+    verdict = judge(spec, tmp_path, etcd_url)
+    assert verdict.outcome == ("refused" if spec.breaks_a_rule else "equal"), verdict
+
+
+@pytest.mark.extended
 def test_a_failed_first_update_does_not_cost_a_replica_the_seed(etcd_url, tmp_path):
     """The clipping repeats the first update. A heal follows, and the second update settles the seed."""
     spec = replace(KILLED, front="accelerate", loader="lanes", samples=216, drop_last=True, faults=())

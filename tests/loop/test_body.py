@@ -38,9 +38,14 @@ class Net(nn.Module):
         super().__init__()
         self.student = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
         self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+        self.temperature, self.center = 1.0, torch.zeros(4)
 
     def forward(self, batch):
-        return (self.student(batch) - self.teacher(batch.flip(1))).square().mean()
+        return (
+            (self.student(batch) * self.temperature - self.teacher(batch.flip(1)) - self.center)
+            .square()
+            .mean()
+        )
 
 
 def follow(script, batch):
@@ -56,7 +61,12 @@ def count(script, batch):
     script.average.n_averaged = script.average.n_averaged + 1
 
 
+def anneal(script, batch):
+    script.net.temperature *= 0.9
+
+
 CHANGES = {
+    "number": anneal,
     "average": lambda script, batch: script.average.update_parameters(script.net),
     "queue": lambda script, batch: script.queue.push(batch),
     "teacher": follow,
@@ -119,6 +129,15 @@ def with_peers(monkeypatch):
 def test_a_script_without_guards_ends_as_with_plain_torch(change, is_early, loop, fails):
     found = Script().with_faults(CHANGES[change], is_early, fails, loop)
     torch.testing.assert_close(found, Script().plain(CHANGES[change], is_early), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_tensor_in_an_attribute_moves_once_per_update(in_place):
+    def move(script, batch):
+        script.net.center = (torch.Tensor.add_ if in_place else torch.add)(script.net.center, batch.mean(0))
+
+    found = Script().with_faults(move, False, [0, 3])
+    torch.testing.assert_close(found, Script().plain(move, False), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -59,7 +59,9 @@ USED = {
             "_combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restart_stage "
             "_skip_backward() on_advance_end() RESTARTED_MID_EPOCH"
         ),
-        f"{LOOPS}/optimization/automatic.py": "_make_closure(kwargs,optimizer,batch_idx) _zero_grad_fn",
+        f"{LOOPS}/optimization/automatic.py": (
+            "_make_closure(kwargs,optimizer,batch_idx) _zero_grad_fn _on_before_zero_grad(optimizer)"
+        ),
         f"{LOOPS}/training_epoch_loop.py": (
             "_build_kwargs(kwargs,batch,batch_idx) _results _should_accumulate() "
             "_should_check_val_fx() done() on_advance_end(data_fetcher)"

@@ -145,7 +145,8 @@ class Channel:
         tag = float(crc32("\n".join(names).encode()))
         # A replica without samples may report NaN.
         values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
-        totals = self.totals(values, by_all_ranks=by_all_ranks)
+        with self._step.passes.planned.averaging(is_even=weight == 1):
+            totals = self.totals(values, by_all_ranks=by_all_ranks)
         if by_all_ranks and (self._step.started or self._step.committing):
             totals = self._add_planes(totals, len(values))
         totals = self.settle(f"average {tag:.0f}", totals)

@@ -67,7 +67,7 @@ class PlannedBatch(Feature):
         self._has_shown_trial = False
         """Whether the script's own loop may have counted a trial in the running step."""
         self._own_sum = ""
-        """The objection to a variable that adds up over the parts. A later collective withdraws it."""
+        """The objection to a variable that adds up over the parts. A later sum withdraws it."""
         self.has_summed_trial = False
         """Whether the script has run a collective since then, so that the step must be repeated."""
         self._skips_trial = False
@@ -195,6 +195,13 @@ class PlannedBatch(Feature):
         if (self._has_shown_trial or self._own_sum) and backward_id() == OUTSIDE:
             self.has_summed_trial |= self._has_shown_trial
             self._own_sum = ""
+
+    @contextmanager
+    def averaging(self, *, is_even: bool) -> Iterator[None]:
+        """Keep that objection through a collective that `is_even`, which divides by the present ranks."""
+        before = self._own_sum
+        yield
+        self._own_sum = before if is_even else self._own_sum
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""

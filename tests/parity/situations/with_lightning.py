@@ -214,6 +214,9 @@ def fit_with_average(run, **options):
             )
             self.average.state["count"] += 1
 
+        def training_step(self, rows):
+            return super().training_step(rows) * (1 + self.average.state["count"] / 10)
+
     module = Averaging()
     module.average, module.batches = Average(), Average()
     return fit(run, module, **options) | module.average.state | {"batches": module.batches.state["count"]}
