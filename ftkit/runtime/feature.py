@@ -233,8 +233,9 @@ class Features:
 
     def call(self, hook: Event) -> None:
         """Call each feature's version of `hook`."""
+        name = hook.__name__
         for feature in self._users.get(hook) or self.using(hook):
-            getattr(feature, hook.__name__)()
+            getattr(feature, name)()
 
     @contextmanager
     def during(self, phase: Phase, *, in_step: bool = False) -> Iterator[None]:

@@ -88,9 +88,10 @@ def test_each_feature_receives_its_own_part_of_both_rounds():
 
     features = [Fixed(Numbers([1], [2, 3], [4], 10)), Fixed(None), Fixed(Numbers([5, 6], [], [7], 20))]
     ballot = FeatureBallot(features)
-    assert (ballot.across, ballot.position) == ([1, 2, 3, 5, 6], 30)
+    assert (ballot.across, ballot.position) == ([1, 5, 6, 2, 3], 30)
     across = [number + 100 for number in ballot.across]
-    for feature, numbers in ballot.results(across, [number + 1000 for number in ballot.within(across)]):
+    within = [number + 1000 for number in ballot.within(across)]
+    for feature, numbers in ballot.results(across, within).items():
         feature.read_ballot(numbers)
     assert [feature.numbers for feature in features] == [
         Numbers([1101], [102, 103], [1004], 10),

@@ -140,7 +140,11 @@ class CollectiveCheck(Feature):
     def on_vote(self) -> None:
         """Judge the calls since the last vote."""
         self._resting = self._evaluated()
-        calls = self._take_suspects()
+        if self._new:
+            self._judge(self._take_suspects())
+        self._step.passes.forget_evaluation()
+
+    def _judge(self, calls: dict[Call, _Sighting]) -> None:
         step = self._step.current_step
         before = self._streaks if step == self._judged_step + 1 else {}
         self._judged_step = step
@@ -155,7 +159,6 @@ class CollectiveCheck(Feature):
                 self._step.refusals.add(_ONE_REPLICA % (*call, REPLACEMENTS[call.name]))
             else:
                 self._warn(call, seen)
-        self._step.passes.forget_evaluation()
 
     def _may_evaluate(self, seen: _Sighting) -> bool:
         return not seen.has_gradients or self._step.passes.has_evaluated

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
+from functools import reduce
+from itertools import chain, islice
+from operator import xor
 
 import torch
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from ftkit.runtime.feature import Feature, Numbers
+
+_NOTHING = astuple(Numbers())
 
 
 class FeatureBallot:
@@ -19,50 +23,37 @@ class FeatureBallot:
     """
 
     def __init__(self, features: Sequence[Feature]) -> None:
-        self._parts: dict[Feature, Numbers] = {}
-        self._within: list[int] = []
-        """This rank's own integers for the second exchange."""
-        self.across: list[int] = []
+        self._parts = {one: part for one in features if (part := one.ballot()) is not None}
+        job, plane, group, positions, digests, covered = zip(
+            _NOTHING, *map(astuple, self._parts.values()), strict=True
+        )
+        self._job = [*chain(*job)]
+        self._group = [*chain(*group)]
+        self.across: list[int] = [*self._job, *chain(*plane)]
         """The integers for the first exchange."""
-        self.position = 0
+        self.position: int = sum(positions)
         """The sum of the features' data positions."""
-        self.digest = 0
+        self.digest: int = reduce(xor, digests)
         """The combination of the features' hashes."""
-        self.covered: list[torch.Tensor] = []
+        self.covered: list[torch.Tensor] = [*chain(*covered)]
         """The parameters that those hashes cover."""
-        for feature in features:
-            if (part := feature.ballot()) is None:
-                continue
-            self._parts[feature] = part
-            self.across += (*part.job, *part.plane)
-            self._within += (*part.job, *part.group)
-            self.position += part.position
-            self.digest ^= part.digest
-            self.covered += part.covered
 
     def within(self, across: Sequence[int]) -> list[int]:
         """Return the integers for the second exchange, given the result of the first."""
-        if across == self.across:
-            return self._within
-        first = iter(across)
-        found: list[int] = []
-        for part in self._parts.values():
-            found += _take(first, [*part.job, *part.plane])[: len(part.job)]
-            found += part.group
-        return found
+        return [*across[: len(self._job)], *self._group]
 
-    def results(self, across: Sequence[int], within: Sequence[int]) -> Iterable[tuple[Feature, Numbers]]:
-        """Return each feature with its part of the results of both exchanges."""
-        if across == self.across and within == self._within:  # In most steps, all ranks send the same.
-            return self._parts.items()
-        first = iter(across)
-        second = iter(within)
-        found = []
-        for feature, part in self._parts.items():
-            job = _take(second, part.job)
-            plane = _take(first, [*job, *part.plane])[len(job) :]
-            found.append((feature, replace(part, job=job, plane=plane, group=_take(second, part.group))))
-        return found
+    def results(self, across: Sequence[int], within: Sequence[int]) -> Mapping[Feature, Numbers]:
+        """Return each feature's part of the results of both exchanges."""
+        if across == self.across and within == self._job + self._group:  # Usually all ranks send the same.
+            return self._parts
+        job, group = iter(within), iter(within[len(self._job) :])
+        plane = iter(across[len(self._job) :])
+        return {
+            feature: replace(
+                part, job=_take(job, part.job), plane=_take(plane, part.plane), group=_take(group, part.group)
+            )
+            for feature, part in self._parts.items()
+        }
 
 
 def _take(numbers: Iterator[int], like: Sequence[int]) -> list[int]:

@@ -582,7 +582,7 @@ class TrainingStep:
         agreed = outcome + ballot.within(across)
         if self._connections.group_votes is not None:
             agreed = self.agree(agreed)
-        results = dict(ballot.results(across, agreed[len(outcome) :]))
+        results = ballot.results(across, agreed[len(outcome) :])
         is_approved = not unpack(RankVerdict, agreed).has_failed
         for feature in self._features.using(Feature.approves):
             is_approved = is_approved and (feature not in results or feature.approves(results[feature]))
