@@ -595,6 +595,7 @@ class Manager:
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the current step."""
         self._standing.need_quorum()
+        self._engine.step.passes.planned.note_divisor()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:

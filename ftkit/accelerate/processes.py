@@ -161,8 +161,9 @@ class Processes:
 
         if reduction == "none":
             return tensor
-        with self._planned.averaging(is_even=reduction == "mean"):
-            return recursively_apply(reduce_one, tensor, error_on_other_type=True)
+        if reduction == "mean":
+            self._planned.note_mean()
+        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
 
     def pad_across_processes(
         self, tensor: Any, dim: int = 0, pad_index: float = 0, pad_first: bool = False

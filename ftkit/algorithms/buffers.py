@@ -45,7 +45,7 @@ from ftkit.algorithms.buffer_table import (
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, adapter_interface, passes_of, refusals_of, state_of, wrapper_interface
+from ftkit.manager import Manager, loops_of, passes_of, refusals_of, state_of, wrapper_interface
 from ftkit.runtime.checks.batch_check import UncopiedHook
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.divergence import highest_of_many
@@ -352,8 +352,8 @@ class Buffers(Feature):
             slots = self._table.slots()
             unsaved = (marks.keys() & slots.keys()) - backup.names
             changed = sorted(name for name in unsaved if not marks[name].matches(slots[name].tensor))
-            if changed and adapter_interface(self._manager).has_error:
-                adapter_interface(self._manager).abandon_state(_NOT_UNDONE % ", ".join(changed))
+            if changed:
+                loops_of(self._manager).abandon_after_error(_NOT_UNDONE % ", ".join(changed))
 
     # -- healing -------------------------------------------------------------------------------------
 

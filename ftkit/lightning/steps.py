@@ -31,7 +31,7 @@ from ftkit.lightning.state import SharedState
 from ftkit.loop.body import Body
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
 from ftkit.runtime.state.torch_inside import uncompiled
@@ -391,9 +391,9 @@ class Steps(CommonStrategy):
         The optimizer's LR schedulers are saved, so that the `scheduler.step()` calls that follow can be
         undone.
         """
-        runtime = adapter_interface(self._fit_manager)
-        if runtime.has_error and passes_of(self._fit_manager).planned.is_on:
-            runtime.abandon_state(_NOT_REPEATED % type(optimizer).__name__)
+        planned = passes_of(self._fit_manager).planned
+        if planned.is_on:
+            loops_of(self._fit_manager).abandon_after_error(_NOT_REPEATED % type(optimizer).__name__)
         logger.warning(
             "skipping one update of the optimizer %s, because the step failed and cannot be repeated",
             type(optimizer).__name__,

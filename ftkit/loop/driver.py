@@ -168,6 +168,11 @@ class Loops(Feature):
             self._warned.add(message)
             logger.warning(message, *arguments)
 
+    def abandon_after_error(self, reason: str) -> None:
+        """Exit without a state if an error has failed the latest step, which has left a trace."""
+        if self._step.has_error:
+            self._step.abandon_state(reason)
+
     def counters(self) -> object:
         """Return what changes while the script counts with numbers that a restart restores."""
         return self._num_reads, repr(self.small.numbers())

@@ -32,10 +32,9 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
         reduced = found.amax(0) if kind == "max" else found.amin(0)
     else:
         values = [1.0, *own.flatten().tolist()]
-        with (
-            adapter_interface(manager).channel() as channel,
-            passes_of(manager).planned.averaging(is_even=True),
-        ):
+        if kind != "sum":
+            passes_of(manager).planned.note_mean()
+        with adapter_interface(manager).channel() as channel:
             count, *sums = channel.settle("sum", channel.totals(values)) or _alone(manager, values)
         factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor

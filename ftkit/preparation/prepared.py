@@ -481,9 +481,9 @@ class PreparedLoader(LoaderProxy):
         script = self._loops.script
         if epoch is None or not script.is_in_epoch or (self._is_open and epoch == script.epoch):
             return
-        runtime = adapter_interface(self._prepared.manager)
-        if runtime.has_error and passes_of(self._prepared.manager).planned.is_on:
-            runtime.abandon_state(SPANNING_STEP)
+        planned = passes_of(self._prepared.manager).planned
+        if planned.is_on:
+            self._loops.abandon_after_error(SPANNING_STEP)
         if not self._is_open:
             self._batches.carry_over()
 

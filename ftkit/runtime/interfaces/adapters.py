@@ -36,7 +36,6 @@ class AdapterInterface(StepInterface):
         self.reports_validation = False
         self.join = driver.join
         self.ask = step.ask
-        self.abandon_state = step.abandon_state
         self.is_left_out = standing.is_left_out
         self.participating_rank = standing.participating_rank
         self.replicate_ranks = copies.declare
@@ -59,11 +58,6 @@ class AdapterInterface(StepInterface):
     def committed(self) -> bool:
         """Whether the replicas accepted the last step."""
         return self._writer.committed
-
-    @property
-    def has_error(self) -> bool:
-        """Whether an error has failed the latest step."""
-        return self._step.has_error
 
     @property
     def is_committing(self) -> bool:

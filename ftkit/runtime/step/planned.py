@@ -67,7 +67,10 @@ class PlannedBatch(Feature):
         self._has_shown_trial = False
         """Whether the script's own loop may have counted a trial in the running step."""
         self._own_sum = ""
-        """The objection to a variable that adds up over the parts. A later sum withdraws it."""
+        """The objection to a variable that adds up over the parts. A later collective withdraws it."""
+        self._own_mean = ""
+        """That objection, if a mean has withdrawn it. It stands unless the script knows the divisor."""
+        self._knows_divisor = False
         self.has_summed_trial = False
         """Whether the script has run a collective since then, so that the step must be repeated."""
         self._skips_trial = False
@@ -150,7 +153,8 @@ class PlannedBatch(Feature):
         """Reset the record for a new step."""
         self.loads = Loads()
         self.has_stray_pass = self._has_shown_trial = self.has_summed_trial = False
-        self._own_sum = ""
+        self._own_sum = self._own_mean = ""
+        self._knows_divisor = False
 
     def note_skip(self) -> bool:
         """Let the next quorum average late, because a part may have skipped a backward pass.
@@ -196,12 +200,13 @@ class PlannedBatch(Feature):
             self.has_summed_trial |= self._has_shown_trial
             self._own_sum = ""
 
-    @contextmanager
-    def averaging(self, *, is_even: bool) -> Iterator[None]:
-        """Keep that objection through a collective that `is_even`, which divides by the present ranks."""
-        before = self._own_sum
-        yield
-        self._own_sum = before if is_even else self._own_sum
+    def note_mean(self) -> None:
+        """Record that the next collective divides by the number of the present ranks."""
+        self._own_mean = self._own_mean or self._own_sum
+
+    def note_divisor(self) -> None:
+        """Record that the script has asked for that number, with which it can turn a mean into a sum."""
+        self._knows_divisor = True
 
     def refuse(self, what: str) -> None:
         """Refuse a feature unless the planned replicas take part in every step."""
@@ -236,6 +241,6 @@ class PlannedBatch(Feature):
         """Refuse a step whose gradients do not come from parts. `is_first` means the job's first step."""
         if self.has_stray_pass or (is_first and self.fraction is None):
             self.object_to(USE_PARTS)
-        if self._own_sum:
-            self.object_to(self._own_sum)
+        if objection := self._own_sum or ("" if self._knows_divisor else self._own_mean):
+            self.object_to(objection)
         self._skips_trial |= self.has_summed_trial
