@@ -33,7 +33,8 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
     else:
         values = [1.0, *own.flatten().tolist()]
         if kind != "sum":
-            passes_of(manager).planned.note_mean()
+            planned = passes_of(manager).planned
+            planned.note_mean()
         with adapter_interface(manager).channel() as channel:
             count, *sums = channel.settle("sum", channel.totals(values)) or _alone(manager, values)
         factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
