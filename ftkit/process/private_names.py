@@ -112,7 +112,7 @@ NAMES = {
             "_skip_backward"
         ),
         ".loops.optimization.automatic:Closure": "_zero_grad_fn",
-        ".loops.optimization.automatic:_AutomaticOptimization": "_make_closure",
+        ".loops.optimization.automatic:_AutomaticOptimization": "_make_closure _on_before_zero_grad",
         ".loops.training_epoch_loop:_TrainingEpochLoop": (
             "_build_kwargs _results _should_accumulate _should_check_val_fx on_advance_end"
         ),
