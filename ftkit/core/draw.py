@@ -5,12 +5,14 @@ backward pass. Every rank computes the same draw from its ledger and from the ra
 rank has to communicate.
 
 With a *plan*, a draw has one *slot* for each planned rank, and the present ranks share the slots. Without
-one, it has one slot for each present rank, so the batch shrinks when a replica is absent.
+one, it has one slot for each present rank, so the batch shrinks when a replica is absent. Each present rank
+has its own slot. The *extra* slots go to the ranks in turn, or by their costs if those are known.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+import heapq
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -57,6 +59,8 @@ class Draw:
     """The number by which the sum of all ranks' gradients is divided."""
     is_weighted: bool
     """Whether the ranks differ in their data, so that each needs a weight in place of an equal share."""
+    dealt: tuple[int, ...] = ()
+    """The number of the rank that takes each slot, if the costs have decided that."""
 
     @property
     def scale(self) -> float:
@@ -76,12 +80,14 @@ class Draw:
         if not isinstance(parts := self.parts, _BatchParts):
             return [part for part in parts if part.taker in takers]
         present = len(self.ranks)
-        numbers = (number for number, taker in enumerate(self.ranks) if taker in takers)
+        numbers = {number for number, taker in enumerate(self.ranks) if taker in takers}
+        if self.dealt:
+            return [parts[slot] for slot, number in enumerate(self.dealt) if number in numbers]
         slots = (slot for one in numbers for slot in parts.rule.slots_of(self.start.index, one, present))
         return [parts[slot] for slot in sorted(slots) if slot < len(parts)]
 
     def loads(self) -> dict[Taker, int]:
-        """Return how many whole batches each rank runs."""
+        """Return how many whole batches each rank runs, or would run without a deal by cost."""
         assert isinstance(self.parts, _BatchParts), "only whole batches have a plan"
         each, rest = divmod(len(self.parts), len(self.ranks))
         last = range(len(self.parts) - rest, len(self.parts))
@@ -100,6 +106,10 @@ class BatchRule(NamedTuple):
     """The slots that have a batch, in the order of their positions, if lanes have decided that."""
     is_shared: bool = True
     """Whether all ranks read one sequence. Otherwise each reads the same position of its own loader."""
+    cost: Callable[[int], float] | None = None
+    """Predicts how long the batch at a position takes, in any unit. It must be equal on all ranks."""
+    together: int = 1
+    """How many consecutive ranks wait for each other within each pass, as those of a sharded model do."""
 
     def taker_of(self, index: int, slot: int, present: int) -> int:
         """Return which of the present ranks takes a slot in the loop's draw with this index.
@@ -114,6 +124,29 @@ class BatchRule(NamedTuple):
         """Return the slots for which `taker_of` names this one of the present ranks."""
         first = present + (taker - self.taker_of(index, present, present)) % present
         return [taker, *range(first, self.plan, present)]
+
+    def deal(self, index: int, positions: Sequence[int], present: int) -> tuple[int, ...]:
+        """Give the costliest extra slot to the rank with the least work, until all slots have a taker.
+
+        Each rank keeps its own slot, which decides its buffers. Ranks that work `together` get consecutive
+        slots, as they do from `taker_of`, and the costliest of those counts. Equal costs give the result of
+        `taker_of`. The result is empty if there are no costs, or no choice.
+        """
+        size = self.together
+        if self.cost is None or present >= self.plan or present == size:
+            return ()
+        costs = [self.cost(positions[slot % len(positions)]) for slot in range(self.plan)]
+        blocks = {slot: max(costs[slot : slot + size]) for slot in range(0, self.plan, size)}
+        turn = self.taker_of(index, present, present)
+        loads = sorted(
+            (blocks.pop(rank), 1, (rank - turn) % present, rank) for rank in range(0, present, size)
+        )
+        takers = [*range(self.plan)]
+        for slot in sorted(blocks, key=blocks.__getitem__, reverse=True):
+            work, passes, place, rank = loads[0]
+            heapq.heapreplace(loads, (work + blocks[slot], passes + 1, place, rank))
+            takers[slot : slot + size] = range(rank, rank + size)
+        return tuple(takers)
 
     def takers(self, ranks: Sequence[Taker], index: int) -> list[Taker]:
         """Return the rank that takes each slot."""
@@ -158,10 +191,11 @@ def make_draw(start: Place, ranks: Sequence[Taker], total: int | None, rule: Bat
     served = None if rule.served is None else dict(zip(rule.served, positions, strict=True))
     # `DistributedSampler` pads a short draw with copies that count, and a plan must train the same model.
     pads = rule.plan > 0 and served is None
-    parts = _BatchParts(start, positions, ranks, rule, served, pads)
+    dealt = rule.deal(start.index, positions, len(ranks))
+    parts = _BatchParts(start, positions, ranks, rule, served, pads, dealt)
     counted = len(parts) if pads or not rule.is_shared else len(positions)
     if rule.plan:
-        return Draw(start, after, parts, ranks, counted, is_weighted=False)
+        return Draw(start, after, parts, ranks, counted, is_weighted=False, dealt=dealt)
     return Draw(start, after, parts, ranks, len(ranks), is_weighted=counted < len(ranks))
 
 
@@ -176,6 +210,7 @@ class _BatchParts(Sequence[Part]):
     served: Mapping[int, int] | None
     """The position of each slot in `rule.served`."""
     pads: bool
+    dealt: tuple[int, ...]
 
     def __len__(self) -> int:
         return self.rule.plan or len(self.ranks)
@@ -190,9 +225,11 @@ class _BatchParts(Sequence[Part]):
         else:
             is_copy = slot not in self.served
             at = self.served.get(slot, at)
-        taker = self.ranks[self.rule.taker_of(self.start.index, slot, len(self.ranks))]
+        number = (
+            self.dealt[slot] if self.dealt else self.rule.taker_of(self.start.index, slot, len(self.ranks))
+        )
         seed = self.start.epoch, self.start.within.position, slot
-        return Part(slot, taker, ((at, at + 1),), seed, int(self.pads or not is_copy), is_copy)
+        return Part(slot, self.ranks[number], ((at, at + 1),), seed, int(self.pads or not is_copy), is_copy)
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,9 +64,10 @@ class Ledger:
 
     @property
     def fingerprint(self) -> int:
-        """A number that is equal on replicas whose running steps have drawn the same positions."""
+        """A number that is equal on replicas whose running steps have drawn and dealt the same positions."""
         # The hash of a tuple of integers is the same in all processes.
-        return 0 if self.after is None else hash((self.after.epoch, self.after.within)) >> 8
+        dealt = [deal.draw.dealt for deal in self.deals if deal.draw.dealt]
+        return 0 if self.after is None else hash((self.after.epoch, self.after.within, *dealt)) >> 8
 
     def draw(self, after: Place, *deals: Deal) -> None:
         """Record that the running step takes all positions from `head` up to `after`."""

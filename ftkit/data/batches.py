@@ -27,6 +27,7 @@ from ftkit.core.draw import BatchRule, Draw, Part, make_draw
 from ftkit.core.ledger import Deal
 from ftkit.core.place import Place, StreamPosition
 from ftkit.core.triage import Data
+from ftkit.data.costs import Costs, Lengths
 from ftkit.data.dealer import Dealer
 from ftkit.data.drawn import Drawn
 from ftkit.data.epochs import Epoch, Epochs
@@ -120,6 +121,7 @@ class Batches(LoaderProxy):
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
         self._planner = Planner(manager, self._feed) if self._passes.planned.is_on else Unplanned()
+        self._costs = Costs(manager, self._feed)
         self._epochs = Epochs(
             manager,
             self._feed,
@@ -161,6 +163,10 @@ class Batches(LoaderProxy):
     def fix_takers(self) -> None:
         """Give a planned rank's batches from this loader and from others to the same present rank."""
         self._planner.rotates = False
+
+    def deal_by(self, lengths: Lengths | None) -> None:
+        """Even out the ranks' work by the lengths of the samples. Call this before the first draw."""
+        self._costs.lengths = lengths
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -329,6 +335,8 @@ class Batches(LoaderProxy):
             self._epochs.move_to(start.wrapped(total))
             return None
 
+        if rule.plan and isinstance(epoch, IndexedEpoch):
+            rule = self._costs.add_to(rule, epoch.order, start.first_needed)
         draw = make_draw(start, ranks, total, rule)
         deal = Deal(draw, partial(self._label, epoch, start), Data.MOVABLE if is_shared else Data.FIXED)
         after = self._place_after(start, draw.after, total)

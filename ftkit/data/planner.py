@@ -11,11 +11,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from typing import Any
 from weakref import ref
 
-from ftkit.core.draw import BatchRule, Draw, Part, Taker
+from ftkit.core.draw import BatchRule, Draw, Part, Taker, make_draw
 from ftkit.core.place import Place
 from ftkit.data.copying import deep_copy_of
 from ftkit.data.dealer import Dealer
@@ -202,10 +201,10 @@ class Planner(Unplanned):
         drawn = {part.first: epoch.order.indices(part.first) for part in own}
 
         def following() -> Iterator[int]:
-            first = draw.parts[0].first
-            for draws in count(1):
-                slots = rule.slots_of(start.index + draws, own[0].slot, len(draw.ranks))
-                yield from (first + draws * len(draw.parts) + slot for slot in slots)
+            later = draw
+            while not later.after.ended(total := epoch.length(later.after.position + len(draw.parts))):
+                later = make_draw(later.start.drawn(later.after), draw.ranks, total, rule)
+                yield from (part.first for part in later.of(own[0].taker))
 
         def key_of(position: int) -> str:
             return self._batch_key(start.epoch, position, "load")
@@ -259,7 +258,7 @@ class Planner(Unplanned):
         self._seed.begin_step(
             key, self._globals, is_common=planned.may_lack or (planned.is_default and self._is_new)
         )
-        self._passes.note_parts(draw, len(own))
+        self._passes.note_parts(draw, own[0].taker)
         drawn = Drawn(draw, [*extra, first], left, key, self._generators, room=self._room)
         self._latest = ref(drawn)
         return drawn

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Iterable
 from typing import Any
 
+import numpy.typing as npt
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -14,6 +15,7 @@ from torch import nn
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.costs import Lengths
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import length_of
 from ftkit.data.samples.loader import DataLoader
@@ -47,7 +49,12 @@ _PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.W
 
 
 def prepare(
-    manager: Manager, *objects: Any, tensor_parallel: int = 1, divided: bool | None = None, **ddp_options: Any
+    manager: Manager,
+    *objects: Any,
+    tensor_parallel: int = 1,
+    divided: bool | None = None,
+    lengths: npt.ArrayLike | None = None,
+    **ddp_options: Any,
 ) -> Any:
     """Make the objects of a training script fault tolerant, and return them in the same order.
 
@@ -154,10 +161,14 @@ def prepare(
         divided: whether the script has already divided these loaders among the ranks of the group. By
             default, ftkit finds that out by comparing the ranks' batches, and asks for this argument if it
             cannot tell.
+        lengths: one number for each sample of the loader's dataset, such as its tokens. If the ranks have
+            several parts per step, those are then dealt so that all ranks have about equal work. That
+            changes no batch and no weight. Pass it on all ranks, and with only one loader.
         ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
 
     Raises:
-        ConfigError: an object is of another kind, or a model is wrapped in torch's DDP.
+        ConfigError: an object is of another kind, a model is wrapped in torch's DDP, or `lengths` does not
+            fit the loader.
     """
     if not isinstance(manager, Manager):
         raise ConfigError(f"ftkit.prepare takes the manager first, but got {type(manager).__name__}")
@@ -165,6 +176,7 @@ def prepare(
         raise ConfigError(f"the options {sorted(ddp_options)} are for a model, but no model was passed")
     if not isinstance(divided, bool | None):
         raise ConfigError(f"divided must be True, False or None, but is {divided!r}")
+    checked = None if lengths is None else _check_lengths(manager, objects, lengths)
     prepared = _PREPARED[manager]() if manager in _PREPARED else None
     if prepared is None:
         prepared = _Plain(manager)
@@ -178,9 +190,26 @@ def prepare(
     ):
         raise ConfigError("the option `divided` is for a loader, but no unprepared loader was passed")
     for before, loader in zip(objects, found, strict=True):
+        if isinstance(loader, PlainLoader) and loader is not before:
+            loader.batches.deal_by(checked)
         if isinstance(loader, PlainLoader) and any(map(is_scheduler, objects)):
             loader.note_whole_length(length_of(before) or 0, [*filter(is_scheduler, objects)])
     return found[0] if len(found) == 1 else tuple(found)
+
+
+def _check_lengths(manager: Manager, objects: Iterable[Any], lengths: npt.ArrayLike) -> Lengths:
+    """Return the lengths of the samples of the one loader among `objects`."""
+    loaders = [item for item in objects if isinstance(item, Iterable) and not isinstance(item, nn.Module)]
+    if len(loaders) != 1 or isinstance(loaders[0], PlainLoader):
+        raise ConfigError(
+            "the option `lengths` is for one unprepared loader; prepare any other one separately"
+        )
+    planned = passes_of(manager).planned
+    if not planned.is_on:
+        raise ConfigError(
+            "`lengths` needs the planned batch, because a rank otherwise has one batch per step"
+        )
+    return Lengths(lengths, loaders[0])
 
 
 def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], divided: bool | None) -> Any:

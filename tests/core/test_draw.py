@@ -91,6 +91,63 @@ def test_a_plan_changes_only_the_takers_in_an_absence(replicas, size, index, tot
     assert all(loads[replica, rank] == loads[replica, 0] for replica, rank in loads)
 
 
+@st.composite
+def costly_draws(draw: st.DrawFn):
+    """The arguments of `make_draw` for a job with extra parts. Its ranks may work `together`."""
+    size, planned = draw(st.integers(1, 3)), draw(st.integers(1, 8))
+    start = Place(2, draw(places()), index=draw(st.integers(0, 9)))
+    total = start.within.position + draw(st.integers(1, 30))
+    costs = draw(st.lists(st.integers(0, 1000), min_size=total, max_size=total))
+    rule = BatchRule(planned * size, cost=costs.__getitem__, together=draw(st.sampled_from([1, size])))
+    return start, ranks_of("abcdefgh"[: draw(st.integers(1, planned))], size), total, rule
+
+
+@given(costly_draws())
+def test_costs_change_only_the_takers_of_the_extra_parts(arguments):
+    *common, rule = arguments
+    dealt, plain = make_draw(*common, rule), make_draw(*common, rule._replace(cost=None))
+    assert [part._replace(taker=None) for part in dealt.parts] == [
+        part._replace(taker=None) for part in plain.parts
+    ]
+    assert (dealt.after, dealt.scale, dealt.loads()) == (plain.after, plain.scale, plain.loads())
+    shares = [dealt.of(rank) for rank in dealt.ranks]
+    assert sorted(part for share in shares for part in share) == [*dealt.parts]
+    assert all(part.taker == rank for rank, share in zip(dealt.ranks, shares, strict=True) for part in share)
+    assert [share[0] for share in shares] == plain.parts[: len(shares)], "each rank keeps its own part"
+    assert dealt.held_by("a") == [part for part in dealt.parts if part.taker[0] == "a" and not part.is_copy]
+    for number, share in enumerate(shares):  # Ranks that work together run consecutive slots in each pass.
+        offset = number % rule.together
+        assert [part.slot - offset for part in share] == [part.slot for part in shares[number - offset]]
+
+
+@given(costly_draws())
+def test_no_rank_would_gain_by_handing_its_cheapest_extra_part_to_another(arguments):
+    *common, rule = arguments
+    draw = make_draw(*common, rule._replace(together=1))
+    costs = [[rule.cost(part.first) for part in draw.of(rank)] for rank in draw.ranks]
+    assert all(own + sum(extra) - min(extra) <= min(map(sum, costs)) for own, *extra in costs if extra)
+
+
+@given(costly_draws(), st.sampled_from([0.0, 0.1, 7.0]))
+def test_equal_costs_deal_the_parts_in_turn(arguments, cost):
+    *common, rule = arguments
+    dealt, plain = (make_draw(*common, rule._replace(cost=one)) for one in (lambda _: cost, None))
+    assert [*dealt.parts] == [*plain.parts]
+
+
+@pytest.mark.parametrize(
+    ("costs", "size", "takers"),
+    [([1, 1, 1, 1, 1, 4], 1, "abbbba"), ([5, 0, 3, 3, 1, 1, 1, 1], 2, "aabbbbbb")],
+    ids=["the costliest part goes first", "ranks that work together wait for the slowest"],
+)
+def test_a_deal_by_cost_evens_out_the_work(costs, size, takers):
+    rule = BatchRule(len(costs), cost=costs.__getitem__, together=size)
+    assert (
+        "".join(part.taker[0] for part in make_draw(Place(), ranks_of("ab", size), None, rule).parts)
+        == takers
+    )
+
+
 @given(
     place=places(),
     rest=st.integers(1, 60),

@@ -41,6 +41,7 @@ def missing(source: str, names: str) -> list[str]:
 NOT_OF_A_FRAMEWORK = {
     "data/samples/allocator.py": {"_replace"},
     "data/batches.py": {"_replace"},
+    "data/costs.py": {"_replace"},
     "data/copying.py": {"_make"},
     "data/discovery/division.py": {"_replace"},
     "data/sources/prefetch.py": {"_exit"},

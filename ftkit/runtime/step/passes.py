@@ -12,7 +12,7 @@ from typing import Protocol
 
 import torch
 
-from ftkit.core.draw import Draw
+from ftkit.core.draw import Draw, Taker
 from ftkit.core.turns import Turns
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.step.norms import Norms
@@ -331,10 +331,11 @@ class Passes:
         finally:
             self.planned.in_filler = False
 
-    def note_parts(self, draw: Draw, own: int) -> None:
-        """Record a draw, and how many of its parts this rank runs."""
-        self.planned.fraction = own / len(draw.parts)
-        self.planned.loads.add(draw.loads(), own)
+    def note_parts(self, draw: Draw, me: Taker) -> None:
+        """Record a draw, and this rank's share of its work."""
+        loads = draw.loads()
+        self.planned.fraction = loads[me] / len(draw.parts)
+        self.planned.loads.add(loads, loads[me])
 
     def turn_to_next_batch(self) -> None:
         """Record that a loop which has drawn the step's batches ahead now trains on the next of them."""
