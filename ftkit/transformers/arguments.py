@@ -24,11 +24,6 @@ def check_training_arguments(args: Any) -> None:
     for name, reason in _REFUSED.items():
         if getattr(args, name, None):
             raise refuse(name, reason)
-    if getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
-        raise refuse(
-            "train_sampling_strategy='batch_rebalance'",
-            "it plans the batches for a fixed set of ranks. Use 'group_by_length'",
-        )
     optimizer = str(getattr(args.optim, "value", args.optim))
     if optimizer.endswith(("layerwise", "lomo")):
         raise refuse(

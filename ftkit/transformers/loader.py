@@ -24,6 +24,7 @@ from ftkit.data.sources.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, passes_of
 from ftkit.transformers.generations import PromptBatches, generates
+from ftkit.transformers.lengths import lengths_of, rebalance_as_planned
 from ftkit.transformers.parts import DrawnParts
 from ftkit.transformers.trainer_inside import batch_size_of
 
@@ -61,6 +62,7 @@ class EpochLoader(LoaderProxy):
         if generates(trainer):
             self.batches = PromptBatches(manager, trainer, loader, processes)
         else:
+            rebalance_as_planned(loader)
             # A subclass may return a loader that Accelerate has not prepared and that shards itself.
             is_sharded = inner_loader(loader) is loader and sharder_of(loader) is not None
             config = None if is_sharded else trainer.accelerator.dataloader_config
@@ -68,6 +70,7 @@ class EpochLoader(LoaderProxy):
             self.batches = Batches(
                 manager, loader, self._follow, name="data", splits=config, is_split=is_split
             )
+            self.batches.deal_by(lengths_of(trainer, inner_loader(loader)))
         self._num_batches = length_of(self.batches)  # the same on all replicas
         self._num_drawn = 0
         """How many batches the running step has drawn."""

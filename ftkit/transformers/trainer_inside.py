@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -91,6 +91,15 @@ def close_wandb_run(callback: Any) -> bool:
         callback._wandb.finish()
         callback._initialized = False
     return is_open
+
+
+def rebalance_for_all(sampler: Any) -> Iterator[list[list[list[int]]]]:
+    """Change a `BatchRebalanceSampler` to yield each step's batches by ranks, and return its iterator.
+
+    It computes those of all ranks in any case, and would otherwise have to run once for each planned rank.
+    """
+    sampler._yield_global_batch = lambda step: [sampler._assign(step, [sampler.lengths[at] for at in step])]
+    return iter(sampler)
 
 
 def calling_trainer() -> Any:

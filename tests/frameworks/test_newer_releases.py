@@ -23,6 +23,7 @@ UNCHECKED = {
     "Only NCCL needs them, so they must not refuse a job with gloo.": (
         "_comm_ptr _end_coalescing _is_initialized _start_coalescing"
     ),
+    "Only `batch_rebalance` needs them, which older releases lack.": "_assign _yield_global_batch",
     "ftkit only keeps them out of the state, and older releases need not have them.": (
         "_current_train_step_time _entropy_window_stats _initial_global_step"
     ),

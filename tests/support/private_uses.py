@@ -116,6 +116,7 @@ USED = {
             "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size "
             "_maybe_log_save_evaluate(tr_loss,grad_norm,model,trial,epoch,ignore_keys_for_eval,start_time)"
         ),
+        "transformers/trainer_pt_utils.py": "_assign(indices,lengths) _yield_global_batch(batch_indices)",
     },
     "transformers/generations.py": {
         "trl/trainer/grpo_trainer.py": (

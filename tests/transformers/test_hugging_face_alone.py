@@ -25,7 +25,6 @@ pytestmark = pytest.mark.slow
         ("auto_find_batch_size", True),
         ("save_on_each_node", True),
         ("enable_jit_checkpoint", True),
-        ("train_sampling_strategy", "batch_rebalance"),
         ("optim", "galore_adamw_layerwise"),
         ("ddp_backend", "mpi"),
         ("deepspeed", "config.json"),

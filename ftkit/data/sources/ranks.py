@@ -79,7 +79,8 @@ def of_batch_shard(shard: Any, world_size: int) -> Iterator[Any]:
     The shard hands out full steps as they come. It runs itself only for an incomplete last step, which it may
     pad with samples of the first step.
     """
-    batches = iter(shard.batch_sampler)
+    with as_rank(shard, 0, world_size):  # The batches of `batch_rebalance` depend on the number of ranks.
+        batches = iter(shard.batch_sampler)
     size = shard.batch_size
     splits = shard.split_batches
     per_step = 1 if splits else world_size
