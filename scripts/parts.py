@@ -3,10 +3,12 @@
 python scripts/parts.py step       # two replicas train distilgpt2, with eight parts each
 python scripts/parts.py part       # one replica trains a small model, so the difference is ftkit's own work
 python scripts/parts.py memory     # the peak memory of one replica with 64 large parts, over that with 2
+python scripts/parts.py uneven     # distilgpt2 on long-tailed lengths, with and without `lengths`
 python tests/emulator/run.py python scripts/parts.py memory --device cuda
 
 For a time, both jobs stay alive and take turns with a block of steps, so that other load hits them equally.
-With one replica, the baseline is the model without DDP.
+With one replica, the baseline is the model without DDP. `uneven` has four jobs, which train on the same
+samples in each block. One of them is DDP with a sampler that sorts the block's samples by their lengths.
 """
 
 from __future__ import annotations
@@ -22,13 +24,14 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 import ftkit
 from ftkit.etcd.embedded import Embedded
@@ -38,6 +41,8 @@ from scripts.bench.harness import scratch
 TOKENS = 32
 LARGE = 1 << 18
 """The numbers in a sample of `memory`. A batch of 16 such samples has 16 MiB."""
+BLOCK = 4
+"""The steps in a turn of `uneven`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +57,12 @@ class Job:
     etcd: str | None
     """None in the job of plain torch."""
     folder: Path
+    lengths: tuple[int, ...] = ()
+    """The tokens of each sample of `uneven`."""
+    deals: bool = False
+    """Whether ftkit gets these lengths."""
+    fixed: int = 0
+    """What is added to each of them, for the cost that a pass has whatever its length."""
 
 
 class Samples(Dataset[torch.Tensor]):
@@ -67,14 +78,18 @@ class Samples(Dataset[torch.Tensor]):
         return self._make()
 
 
-def build(figure: str) -> tuple[nn.Module, DataLoader[torch.Tensor]]:
-    """Return the model and the loader of a figure."""
-    if figure == "step":
+def build(job: Job) -> tuple[nn.Module, DataLoader[torch.Tensor]]:
+    """Return the model and the loader of a job."""
+    if job.figure in ("step", "uneven"):
         import transformers  # The import takes seconds.
 
         model = transformers.AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2").train()
+        if job.lengths:
+            samples: Any = [torch.randint(model.config.vocab_size, (length,)) for length in job.lengths]
+            rank = dist.get_rank() if dist.is_initialized() else 0
+            return model, DataLoader(samples, sampler=DistributedSampler(samples, job.replicas, rank, False))
         return model, DataLoader(Samples(lambda: torch.randint(model.config.vocab_size, (TOKENS,))))
-    if figure == "memory":
+    if job.figure == "memory":
         return nn.Linear(LARGE, 1), DataLoader(Samples(lambda: torch.ones(LARGE)), 16)
     blocks = [(nn.Linear(64, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Dropout(0.1)) for _ in range(24)]
     model = nn.Sequential(*(nn.Sequential(*block) for block in blocks))
@@ -84,14 +99,17 @@ def build(figure: str) -> tuple[nn.Module, DataLoader[torch.Tensor]]:
 def loss_of(job: Job, model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
     """Run the forward pass."""
     batch = batch.to(job.device)
-    return model(batch, labels=batch).loss if job.figure == "step" else model(batch).square().mean()
+    return (
+        model(batch, labels=batch).loss if job.figure in ("step", "uneven") else model(batch).square().mean()
+    )
 
 
 def steps_with_torch(job: Job, rank: int) -> Iterator[None]:
     """Accumulate the batches, and yield after each step."""
-    model, loader = build(job.figure)
     if job.replicas > 1:
         dist.init_process_group("gloo", f"file://{job.folder}/store", world_size=job.replicas, rank=rank)
+    model, loader = build(job)
+    if job.replicas > 1:
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5, fused=True)
     for index, batch in enumerate(loader, 1):
@@ -106,17 +124,18 @@ def steps_with_torch(job: Job, rank: int) -> Iterator[None]:
 
 def steps_with_ftkit(job: Job, rank: int) -> Iterator[None]:
     """Run the loop of the README's stage 2, and yield after each step."""
-    model, loader = build(job.figure)
+    model, loader = build(job)
     optimizer = torch.optim.AdamW(model.to(job.device).parameters(), 1e-5, fused=True)
     manager = ftkit.Manager(
         etcd=job.etcd,
-        job=f"parts-{job.parts}",
+        job=f"parts-{job.parts}-{job.deals:d}",
         replica_id=str(rank),
         expected_replicas=job.replicas,
         planned_world_size=job.replicas * job.parts,
         keeper_log="ERROR",
     )
-    model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
+    lengths = [job.fixed + one for one in job.lengths] if job.deals else None
+    model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader, lengths=lengths)
     for batch in loader:
         for part in ftkit.parts(batch):
             loss_of(job, model, part).backward()
@@ -128,7 +147,7 @@ def steps_with_ftkit(job: Job, rank: int) -> Iterator[None]:
 
 
 def serve(job: Job, rank: int, connection: Connection) -> None:
-    """Train as many steps as each request names, and answer with their median and the peaks of memory."""
+    """Train as many steps as each request names, and answer with their usual time and the peaks of memory."""
     exit_with_parent()
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -142,7 +161,8 @@ def serve(job: Job, rank: int, connection: Connection) -> None:
         peaks = {"host": memory("VmHWM")}
         if job.device == "cuda":
             peaks["gpu"] = torch.cuda.max_memory_allocated()
-        connection.send((1e3 * statistics.median(times), peaks))
+        usual = statistics.fmean(times) if job.lengths else statistics.median(times)
+        connection.send((1e3 * usual, peaks))
 
 
 @contextmanager
@@ -179,6 +199,32 @@ def compare_times(job: Job, pairs: int, block: int) -> Row:
     }
 
 
+def compare_uneven(job: Job, turns: int, median: int) -> Row:
+    """Return the mean step of each way to train on log-normal lengths, and its ratio to DDP's."""
+    torch.manual_seed(0)
+    shape = turns + 1, BLOCK * job.parts * job.replicas
+    lengths = (torch.randn(shape).exp() * median).clamp(2, 1024).long()
+    job = replace(job, lengths=tuple(lengths.flatten().tolist()))
+    in_order = tuple(lengths.sort().values.flatten().tolist())
+    (job.folder / "sorted").mkdir()
+    jobs = {
+        "ddp": replace(job, etcd=None),
+        "sorted_ddp": replace(job, etcd=None, lengths=in_order, folder=job.folder / "sorted"),
+        "undealt": job,
+        "dealt": replace(job, deals=True),
+    }
+    with ExitStack() as stack:
+        trains = [stack.enter_context(started(one)) for one in jobs.values()]
+        times = [[train(BLOCK)[0] for train in trains] for _ in range(turns + 1)][1:]  # after a warm-up
+    steps = dict(zip(jobs, map(statistics.fmean, zip(*times, strict=True)), strict=True))
+    tokens = lengths[1:].view(-1, job.parts, job.replicas).sum(1).double()
+    return (
+        {f"{way}_step_ms": round(step) for way, step in steps.items()}
+        | {f"{way}_over_ddp": round(step / steps["ddp"], 3) for way, step in steps.items() if way != "ddp"}
+        | {"mean_rank_over_busiest_in_tokens": round(float(tokens.mean() / tokens.amax(1).mean()), 3)}
+    )
+
+
 def compare_memory(job: Job) -> Row:
     """Return the peaks of a job over those of the same job with two parts."""
     peaks = []
@@ -193,18 +239,28 @@ def compare_memory(job: Job) -> Row:
 def main() -> None:
     """Print one figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("figure", choices=("step", "part", "memory"))
+    parser.add_argument("figure", choices=("step", "part", "memory", "uneven"))
     parser.add_argument("--pairs", type=int, default=10, help="turns of both jobs (default: 10)")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="the device of `memory`")
+    parser.add_argument("--replicas", type=int, default=2, help="the replicas of `uneven` (default: 2)")
+    parser.add_argument("--parts", type=int, default=4, help="each one's parts per step (default: 4)")
+    parser.add_argument("--median", type=int, default=64, help="its samples' median tokens (default: 64)")
+    parser.add_argument("--fixed", type=int, default=0, help="a pass's fixed cost in tokens (default: 0)")
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     args = parser.parse_args()
-    if args.pairs < 1 or (args.device == "cuda" and args.figure != "memory"):
-        parser.error("--pairs must be positive, and only `memory` runs on a GPU")
+    if min(args.pairs, args.replicas, args.parts, args.median) < 1 or (
+        args.device == "cuda" and args.figure != "memory"
+    ):
+        parser.error("all sizes must be positive, and only `memory` runs on a GPU")
     size = {"replicas": 2 if args.figure == "step" else 1, "parts": 64 if args.figure == "memory" else 8}
+    if args.figure == "uneven":
+        size = {"replicas": args.replicas, "parts": args.parts}
     with Embedded() as etcd, scratch() as folder:
         job = Job(figure=args.figure, device=args.device, etcd=etcd.endpoints[0], folder=folder, **size)
         if args.figure == "memory":
             results = size | compare_memory(job)
+        elif args.figure == "uneven":
+            results = size | compare_uneven(replace(job, fixed=args.fixed), args.pairs, args.median)
         else:
             results = size | compare_times(job, args.pairs, 3 if args.figure == "step" else 20)
     print(json.dumps(results) if args.json else as_text(results))
