@@ -587,7 +587,7 @@ class Loops(Feature):
         return None if self.script.iteration is None else Numbers(position=self.script.iteration)
 
     def on_commit(self) -> None:
-        """Keep the small state, and stop a script that counts steps from an outdated number."""
+        """Keep the small state, and warn if the script counts steps from an outdated number."""
         if self._undoes_only_schedules:
             self._lost.note_commit(self._mark)
         self.script.commit()
@@ -599,7 +599,8 @@ class Loops(Feature):
         self._saved_after_break = False
         is_outdated = self._read_before_join and self.script.num_commits == 2 < self._driver.current_step()
         if is_outdated and self._watch.is_own() and not self._driver.is_local:
-            self.suspect(_READ_EARLY % (self._driver.current_step() - 2), is_certain=not self._has_loader())
+            # A right loop over `while current_step() < n` may make several steps between its tests.
+            self.suspect(_READ_EARLY % (self._driver.current_step() - 2), is_certain=False)
 
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""

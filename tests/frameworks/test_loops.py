@@ -231,12 +231,13 @@ def test_a_loop_that_counts_from_the_loaders_epoch_resumes_there(tmp_path: Path)
     assert found == [0, 1, 2]
 
 
-def test_a_loop_that_counts_from_a_step_before_its_resume_is_refused(tmp_path: Path) -> None:
-    for outcome in (nullcontext(), pytest.raises(ConfigError, match=r"manager\.steps\(n\)")):
+def test_a_step_that_was_read_before_a_resume_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
+    for is_resumed in (False, True):
         model = nn.Linear(1, 1)
-        with outcome, ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
             model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.1))
             run(model, optimizer, (DATA for _ in range(manager.current_step(), 4)))
+        assert ("manager.steps(n)" in caplog.text) == is_resumed
 
 
 @pytest.mark.parametrize("counter", ["none", "step", "state"])
