@@ -6,6 +6,9 @@ whether all of them are at the same one. `Survivors` sends the questions, and re
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 
 class Questions:
     """Whether this rank's peers answer its questions, and where a peer that is behind gets healed."""
@@ -17,6 +20,7 @@ class Questions:
         """Whether the peers have already begun the next step, so that a question would get no answer."""
         self.defers = False
         """Whether a peer that is behind waits for the next step, instead of being healed in a question."""
+        self._withheld: list[bool] | None = None
         self._num_attempts = 0
         """How many small collectives this rank has begun since the last vote."""
         self._shares_tail = False
@@ -31,6 +35,22 @@ class Questions:
         """Record that a step has ended."""
         self._num_attempts = 0
         self._shares_tail = False
+
+    @contextmanager
+    def withholding(self) -> Iterator[list[bool]]:
+        """Send no question from a block that the peers do not run. The list gets an item for each one."""
+        before = self._withheld
+        self._withheld = []
+        try:
+            yield self._withheld
+        finally:
+            self._withheld = before
+
+    def withhold(self) -> bool:
+        """Return whether the script's next question must stay unanswered, and record it if so."""
+        if self._withheld is not None:
+            self._withheld.append(True)
+        return self._withheld is not None
 
     def count(self) -> None:
         """Record that the script asks its next question."""

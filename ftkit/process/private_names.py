@@ -153,7 +153,7 @@ NAMES = {
         ":Trainer": (
             "_globalstep_last_logged _load_best_model _load_rng_state _maybe_log_save_evaluate "
             "_save_checkpoint _total_loss_scalar _tr_loss _track_num_input_tokens _train_batch_size "
-            "_get_num_items_in_batch _run_epoch get_batch_samples"
+            "_evaluate _get_num_items_in_batch _run_epoch get_batch_samples"
         ),
         ".integrations:WandbCallback": "_initialized _wandb",
     },

@@ -48,7 +48,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
     committed. The number of steps per epoch is fixed, and is computed for the planned number of ranks. One
-    replica writes logs and checkpoints, and each replica evaluates the whole dataset. See
+    replica writes logs and checkpoints, and each replica gets the metrics of the whole evaluation set. See
     docs/transformers.md.
 
     Args:

@@ -43,6 +43,7 @@ from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
+from ftkit.transformers.evaluation import Evaluations
 from ftkit.transformers.generation_size import divide_generation_batch
 from ftkit.transformers.limits import StepLimits, reach_of
 from ftkit.transformers.loader import EpochLoader
@@ -87,6 +88,7 @@ class TrainCall:
         self._script = TrainerScript()
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
+        self._evaluations = Evaluations(manager, trainer, self.pause_evaluation, self._follow_writer)
         self._ignore_keys: list[str] | None = None
         self._runtime.declare_validation()
         loops_of(manager).defer_heals()
@@ -438,6 +440,18 @@ class TrainCall:
             self._runtime.end_validation()
         return found
 
+    def evaluate_on_all(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run an evaluation that the Trainer itself begins, and that all replicas therefore run."""
+        return self._evaluations.run_common(method, *args, **kwargs)
+
+    def evaluation_loop(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Return the outputs and metrics of all batches, which the replicas may divide among them."""
+        return self._evaluations.run_loop(method, *args, **kwargs)
+
+    def _follow_writer(self) -> None:
+        if self._runtime.joined:
+            self._choose_writer()
+
     def pause_evaluation(self) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
         if self._before_evaluation:
@@ -544,10 +558,12 @@ WRAPPED: dict[str, Method] = {
     "training_step": TrainCall.training_step,
     "evaluate": TrainCall.evaluate,
     "predict": TrainCall.evaluate,
+    "evaluation_loop": TrainCall.evaluation_loop,
     "log": TrainCall.log,
     "floating_point_ops": TrainCall.count_operations,
     inside.COUNT_ITEMS: TrainCall.count_items,
     inside.COUNT_TOKENS: TrainCall.track_tokens,
+    inside.EVALUATE: TrainCall.evaluate_on_all,
     inside.LOAD_BEST_MODEL: TrainCall.load_best_model,
     inside.LOAD_RNG_STATE: TrainCall.load_rng_state,
     inside.RUN_EPOCH: TrainCall.run_epoch,

@@ -20,6 +20,7 @@ from ftkit.errors import ConfigError
 SAVE_CHECKPOINT = "_save_checkpoint"
 LOAD_RNG_STATE = "_load_rng_state"
 LOAD_BEST_MODEL = "_load_best_model"
+EVALUATE = "_evaluate"
 RUN_EPOCH = "_run_epoch"
 COUNT_TOKENS = "_track_num_input_tokens"
 COUNT_ITEMS = "_get_num_items_in_batch"

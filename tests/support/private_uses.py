@@ -112,7 +112,7 @@ USED = {
         "transformers/integrations/integration_utils.py": "_initialized _wandb",
         "transformers/trainer.py": (
             "_globalstep_last_logged _initial_global_step _load_rng_state(checkpoint) _save_checkpoint() "
-            "_get_num_items_in_batch(batch_samples,device) _load_best_model() _run_epoch() "
+            "_evaluate() _get_num_items_in_batch(batch_samples,device) _load_best_model() _run_epoch() "
             "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size "
             "_maybe_log_save_evaluate(tr_loss,grad_norm,model,trial,epoch,ignore_keys_for_eval,start_time)"
         ),

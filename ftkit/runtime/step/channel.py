@@ -52,8 +52,8 @@ class Channel:
         binds: bool = False,
     ) -> T | None:
         """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
-        if not self._step.rank.role.may_decide:  # The peers make no such call now.
-            return None
+        if self._step.questions.withhold() or not self._step.rank.role.may_decide:
+            return None  # The peers make no such call now.
         step = self._step
         group = self._connections.group_votes
         has_copies = self._connections.copies > 1

@@ -1,0 +1,89 @@
+"""A short job that evaluates after each of two epochs, beside the same evaluation in plain torch.
+
+A line on stdout reports each evaluated batch, so that counting leaves no trace in the script's objects.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import sys
+
+import torch
+from torch import nn
+
+SAMPLES, BATCH = 37, 4
+X = torch.randn(24 + SAMPLES, 6, generator=torch.Generator().manual_seed(0))
+Y = (X[:, :3] + X[:, 3:]).argmax(1)
+TRAINING = [{"x": x, "labels": y} for x, y in zip(X[:24], Y[:24], strict=True)]
+HELD_OUT = [{"x": x, "labels": y, "number": n} for n, (x, y) in enumerate(zip(X[24:], Y[24:], strict=True))]
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--until")
+parser.add_argument("--interface")
+parser.add_argument("--folder")
+parser.add_argument("--dies", action="store_true", help="in its share of the first evaluation")
+parser.add_argument("--by-hand", action="store_true", help="the model collects its outputs")
+args = parser.parse_args()
+
+
+def say(**row):
+    print(json.dumps(row), flush=True, file=sys.__stdout__)
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = nn.Linear(6, 3)
+        self.collected = []
+
+    def forward(self, x, labels, number=None):
+        logits = self.layer(x)
+        if number is not None:
+            if args.dies and number[0] > 16:
+                os.kill(os.getpid(), signal.SIGKILL)
+            say(evaluated=number.tolist())
+            if args.by_hand:
+                self.collected += number.tolist()
+        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
+
+    def report(self, loss, accuracy):
+        """Print the metrics that the framework has found, and those of plain torch."""
+        with torch.no_grad():
+            logits = self.layer(X[24:])
+        true = nn.functional.cross_entropy(logits, Y[24:]), (logits.argmax(1) == Y[24:]).float().mean()
+        say(found=[float(loss), float(accuracy)], true=[*map(float, true)], collected=self.collected)
+        self.collected = []
+
+
+def with_trainer(net):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from ftkit.transformers import FtkitCallback
+
+    class Report(TrainerCallback):
+        def on_evaluate(self, args, state, control, metrics, **_):
+            net.report(metrics["eval_loss"], metrics["eval_accuracy"])
+            if state.is_world_process_zero and "WORLD_SIZE" not in os.environ:  # No peer waits for this one.
+                assert len(trainer.predict(TRAINING).predictions) == len(TRAINING)
+
+    sizes = {"per_device_train_batch_size": 2, "per_device_eval_batch_size": BATCH, "num_train_epochs": 2}
+    quiet = {"report_to": "none", "use_cpu": True, "disable_tqdm": True, "save_strategy": "no"}
+    trainer = Trainer(
+        net,
+        TrainingArguments(args.folder, eval_strategy="epoch", learning_rate=0.1, **sizes, **quiet),
+        train_dataset=TRAINING,
+        eval_dataset=HELD_OUT,
+        preprocess_logits_for_metrics=lambda logits, _: logits.argmax(1),
+        compute_metrics=lambda found: {"accuracy": (found.predictions == found.label_ids).mean()},
+        callbacks=[FtkitCallback(), Report()],
+    )
+    trainer.train()
+
+
+sys.stdout = sys.stderr
+globals()[f"with_{args.interface}"](Net())
+say(done=True)

@@ -1,0 +1,66 @@
+"""The replicas divide an evaluation, and each gets the metrics of plain torch on the whole set."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+SCRIPT = Path(__file__).with_name("evaluation_script.py")
+SAMPLES = [*range(37)]
+INTERFACES = ["trainer"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def run(cluster, etcd_url, tmp_path, changed_command):
+    def run(interface, *flags, replicas=2, ranks=1, dying=None):
+        """Run a job, and check its metrics. Return the survivors, and their samples of each evaluation."""
+        plan = {"planned_world_size": replicas * ranks, "expected_replicas": replicas, "join_timeout": 120}
+        job = cluster(etcd_url, min_replicas=replicas - (dying is not None), planned_batch=1, **plan)
+        job.trainer = SCRIPT
+        survivors = []
+        for number in range(replicas):
+            words = f"trainer-{number}", "--interface", interface, "--folder", tmp_path, *flags
+            if number == dying:
+                job.start(*words, "--dies")
+            else:
+                survivors += job.start_ranks(*words, ranks=ranks) if ranks > 1 else [job.start(*words)]
+        job.wait_end(survivors, 240)
+        evaluated = [[], []]
+        for process in survivors:
+            epoch = 0
+            for row in process.rows():
+                if "evaluated" in row:
+                    evaluated[epoch] += row["evaluated"]
+                elif "found" in row:
+                    first = int(interface == "trainer" and ranks > 1)  # A group's padding is in its loss.
+                    assert row["found"][first:] == pytest.approx(row["true"][first:], rel=1e-5)
+                    epoch += 1
+            assert epoch == 2
+        return survivors, [sorted(samples) for samples in evaluated]
+
+    return run
+
+
+@pytest.mark.parametrize("interface", INTERFACES)
+def test_the_survivors_of_a_kill_divide_the_lost_share_and_the_next_evaluation(run, interface):
+    _, (first, second) = run(interface, replicas=3, dying=0)
+    assert first == SAMPLES[4:], "the lost replica has sent only the result of the first batch"
+    assert second == SAMPLES
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("interface", INTERFACES)
+def test_the_ranks_of_two_replicas_evaluate_each_sample_once(run, interface):
+    _, evaluated = run(interface, ranks=2)
+    padding = SAMPLES[:3] if interface == "trainer" else []  # Accelerate fills a group's last batch.
+    assert evaluated == [sorted(SAMPLES + padding)] * 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("interface", INTERFACES[:2])
+def test_a_model_that_collects_its_outputs_sees_all_samples_in_order_on_each_replica(run, interface):
+    survivors, _ = run(interface, "--by-hand")
+    assert [row["collected"] for one in survivors for row in one.rows() if "found" in row] == [SAMPLES] * 4
