@@ -34,8 +34,8 @@ class FtkitStrategy:
     """A fault-tolerant replacement for the Trainer's `DDPStrategy`, whose replicas may fail and rejoin.
 
     Each committed step is one `global_step`. The training batches are split across the current replicas, and
-    each replica evaluates on the whole validation set. One replica writes logs and checkpoints. See
-    docs/lightning.md for details.
+    each replica gets the metrics of the whole validation set. One replica writes logs and checkpoints.
+    See docs/lightning.md for details.
 
     Args:
         shard: shard the model over the processes of each replica group (HSDP). Start these processes with

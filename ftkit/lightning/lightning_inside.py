@@ -244,11 +244,25 @@ def combine(trainer: Any, batches: list[Any]) -> Any:
     return importlib.import_module(type(combined).__module__).tree_unflatten(batches, combined._spec)
 
 
-def transfer(trainer: Any, batch: Any) -> Any:
-    """Convert a training batch and move it to the device, with the module's hooks."""
+def transfer(trainer: Any, batch: Any, number: int = 0) -> Any:
+    """Convert a batch of the loader `number` and move it to the device, with the module's hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
-    batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-    return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+    batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=number)
+    return trainer.strategy.batch_to_device(batch, dataloader_idx=number)
+
+
+def validation_loaders(trainer: Any) -> Any:
+    """Return the `CombinedLoader` of a fit's validation, or None unless it reads one loader at a time."""
+    combined = trainer.fit_loop.epoch_loop.val_loop._combined_loader
+    return combined if combined._mode == "sequential" else None
+
+
+def run_validation_step(trainer: Any, step: Callable[..., Any], batch: Any, index: int, number: int) -> None:
+    """Call `step` with the arguments of `validation_step` for a batch of the loader `number`."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    arguments = loop._build_kwargs(batch, index, number if loop.num_dataloaders > 1 else None)
+    with patched(trainer.lightning_module, _current_fx_name="validation_step"):
+        step(*loop._build_step_args_from_hook_kwargs(arguments, "validation_step"))
 
 
 # -- repeating a step ----------------------------------------------------------------------------------

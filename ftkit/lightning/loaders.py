@@ -219,7 +219,7 @@ def plan_estimate(trainer: Any, opened: ExitStack) -> None:
 def whole(trainer: Any, loader: Any) -> Any:
     """Return an evaluation loader over all samples, even if the script gave it a `DistributedSampler`.
 
-    Each replica evaluates the whole dataset, so that the result does not depend on which replicas are alive.
+    Each replica's loop covers the whole dataset, so the result does not depend on which replicas are alive.
     """
     sampler = getattr(loader, "sampler", None)
     if not isinstance(sampler, DistributedSampler) or sampler.num_replicas == 1:

@@ -25,6 +25,7 @@ from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.progress import reach_of
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
+from ftkit.lightning.validation import Evaluated, Validations
 from ftkit.manager import Manager, adapter_interface, loops_of, state_of
 from ftkit.preparation.logged import GOODPUT, REPLICAS
 from ftkit.preparation.numbers import gather
@@ -160,9 +161,13 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self._until_teardown.enter_context(patched(trainer.fit_loop, on_advance_start=head, advance=batches))
         if (runner := self.loaders.runner) is not None:
             self._until_teardown.enter_context(inside.extending_closures(trainer, runner.make_closure))
+        loop = trainer.fit_loop.epoch_loop.val_loop
+        if not self.shards:
+            self._until_teardown.enter_context(
+                patched(loop, reset=partial(self._reset_validation, loop.reset))
+            )
         if manager.settings.checkpoint_dir is not None:
             adapter_interface(manager).declare_validation()
-            loop = trainer.fit_loop.epoch_loop.val_loop
             self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))
 
     def _share_folders(self) -> None:
@@ -281,10 +286,28 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self._shared.follow()
         self._update_rank()
 
-    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Run a validation step. A replica that has been asked to leave may first write a checkpoint."""
+    def _reset_validation(self, reset: Callable[[], None]) -> None:
+        """Begin a validation, which the replicas may divide if this one can reach them."""
+        if (manager := self._reachable) is None:
+            return reset()
+        step = super().validation_step
+        return Validations(
+            manager, self._trainer, step=step, pause=self._pause_validation, regroup=self._update_rank
+        ).reset(reset)
+
+    def _pause_validation(self) -> None:
         if self.manager is not None:
             self._shared.pause_validation(adapter_interface(self.manager).before_validation_batch)
+
+    def batch_to_device(self, batch: Any, *args: Any, **kwargs: Any) -> Any:
+        """Move a batch to the device, unless a replica has already evaluated it."""
+        return batch if isinstance(batch, Evaluated) else super().batch_to_device(batch, *args, **kwargs)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a validation step. A replica that has been asked to leave may first write a checkpoint."""
+        self._pause_validation()
+        if args and isinstance(args[0], Evaluated):
+            return args[0].replay()
         return super().validation_step(*args, **kwargs)
 
     def on_train_end(self) -> None:

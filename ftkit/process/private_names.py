@@ -105,6 +105,9 @@ NAMES = {
         ".core.optimizer:LightningOptimizer": "_optimizer",
         ".loggers:CSVLogger": "_experiment _version",
         ".loggers:WandbLogger": "_experiment _wandb_init",
+        ".loops.evaluation_loop:_EvaluationLoop": (
+            "_build_kwargs _build_step_args_from_hook_kwargs _combined_loader"
+        ),
         ".loops.fetchers:_PrefetchDataFetcher": "done fetched length prefetch_batches",
         ".loops.fit_loop:RestartStage": "RESTARTED_MID_EPOCH",
         ".loops.fit_loop:_FitLoop": (

@@ -13,6 +13,7 @@ import sys
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 SAMPLES, BATCH = 37, 4
 X = torch.randn(24 + SAMPLES, 6, generator=torch.Generator().manual_seed(0))
@@ -82,6 +83,54 @@ def with_trainer(net):
         callbacks=[FtkitCallback(), Report()],
     )
     trainer.train()
+
+
+def with_lightning(net):
+    import lightning
+    from torchmetrics import MetricCollection
+    from torchmetrics.classification import MulticlassAccuracy, MulticlassRecall
+
+    from ftkit.lightning import FtkitStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = net
+            self.accuracy = MulticlassAccuracy(3, average="micro")
+            # These two equal the accuracy, and share their totals.
+            self.scores = MetricCollection({name: MulticlassRecall(3, average="micro") for name in "ab"})
+
+        def training_step(self, batch):
+            return self.net(**batch)["loss"]
+
+        def validation_step(self, batch):
+            found = self.net(**batch)
+            self.log("loss", found["loss"], sync_dist=True)
+            self.log("samples", float(len(batch["x"])), reduce_fx=torch.sum)
+            self.log("mean_of_batches", self.accuracy(found["logits"], batch["labels"]))
+            self.scores.update(found["logits"], batch["labels"])
+            self.log_dict(self.scores)
+
+        def on_validation_epoch_end(self):
+            self.log("accuracy", self.accuracy.compute())
+            self.accuracy.reset()
+
+        def on_train_epoch_end(self):
+            found = self.trainer.callback_metrics
+            assert found["samples"] == SAMPLES
+            assert all(abs(found[name] - found["accuracy"]) < 1e-6 for name in ("a", "b", "mean_of_batches"))
+            net.report(found["loss"], found["accuracy"])
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_model_summary": False}
+    trainer = lightning.Trainer(
+        accelerator="cpu", strategy=FtkitStrategy(), max_epochs=2, num_sanity_val_steps=0, **quiet
+    )
+    trainer.fit(
+        Module(), DataLoader(TRAINING, 2), DataLoader(HELD_OUT, BATCH, num_workers=int(not args.dies))
+    )
 
 
 sys.stdout = sys.stderr

@@ -8,7 +8,7 @@ import pytest
 
 SCRIPT = Path(__file__).with_name("evaluation_script.py")
 SAMPLES = [*range(37)]
-INTERFACES = ["trainer"]
+INTERFACES = ["trainer", "lightning"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -54,6 +54,10 @@ USED = {
         ),
         f"{CALLBACKS}/pruning.py": "_original_layers _parameters_to_prune",
         f"{CALLBACKS}/timer.py": "_duration _interval",
+        f"{LOOPS}/evaluation_loop.py": (
+            "_build_kwargs(batch,batch_idx,dataloader_idx) _combined_loader max_batches() reset() "
+            "_build_step_args_from_hook_kwargs(hook_kwargs,step_hook_name)"
+        ),
         f"{LOOPS}/fetchers.py": "done fetched length prefetch_batches",
         f"{LOOPS}/fit_loop.py": (
             "_combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restart_stage "

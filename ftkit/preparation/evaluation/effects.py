@@ -64,7 +64,7 @@ def _members(value: object, *, has_counters: bool) -> Any:
     is_foreign = type(value).__module__.startswith(_LIBRARIES) and not isinstance(value, nn.Module)
     if is_code or is_foreign or isinstance(value, Dataset):
         return ()
-    return [one for one in attributes_of(value).values() if has_counters or type(one) is not int]
+    return [one for _, one in sorted(attributes_of(value).items()) if has_counters or type(one) is not int]
 
 
 def variables_of(function: Callable[..., Any]) -> list[object]:

@@ -1,0 +1,208 @@
+"""Divide the validations of a fit among the replicas.
+
+A batch's result is the list of its calls of `self.log` and of the module's torchmetrics. Those calls have no
+effect at first. Lightning's own loop then runs over all batches on every replica, and makes the calls.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from types import CodeType
+from typing import Any
+
+import torch
+from torch import nn
+
+from ftkit.algorithms.torch_inside import outside_compiler
+from ftkit.data.proxy import LoaderProxy, length_of, patched
+from ftkit.lightning import lightning_inside as inside
+from ftkit.manager import Manager
+from ftkit.preparation.evaluation.division import Division
+from ftkit.preparation.evaluation.effects import effects_on, variables_of
+from ftkit.preparation.torch_inside import map_instances
+
+_METRIC = b"\0ftkit metric\0"
+"""The prefix of a byte string that stands for one of the module's metrics."""
+_BATCH_HOOKS = {"on_before_batch_transfer", "on_validation_batch_start", "on_validation_batch_end"}
+_END_HOOKS = {"on_validation_epoch_end", "on_validation_end"}
+_HARMLESS = {
+    *("log", "log_dict", "compute", "reset", "items", "item", "get", "float", "print", "super", "__class__"),
+    *("trainer", "callback_metrics", "sanity_checking", "current_epoch", "global_step", *_END_HOOKS),
+}
+"""A hook that uses only these names, and those of the metrics, cannot read outputs from a file or a list."""
+
+
+class Evaluated:
+    """Stands for a batch that some replica has evaluated. `replay` makes the calls of its step."""
+
+    def __init__(self, replay: Callable[[], None]) -> None:
+        self.replay = replay
+
+
+class _StandIn(LoaderProxy):
+    def __init__(self, loader: Any, batches: Callable[[], Iterator[Any]]) -> None:
+        self._loader = loader
+        self._batches = batches
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches()
+
+
+def _names_in(code: CodeType) -> set[str]:
+    inner = (_names_in(one) - {*one.co_freevars} for one in code.co_consts if isinstance(one, CodeType))
+    return {*code.co_names, *code.co_freevars}.union(*inner)
+
+
+def _script_hooks(trainer: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the hooks that are not Lightning's. `ThroughputMonitor` counts too, since it reads batches."""
+    for owner in (trainer.lightning_module, trainer.datamodule, *trainer.callbacks):
+        for scope in (owner, *type(owner).__mro__):
+            for name, hook in getattr(scope, "__dict__", {}).items():
+                source = str(getattr(hook, "__module__", ""))
+                is_stock = source.startswith(("lightning.", "pytorch_lightning.", "ftkit."))
+                if name.startswith("on_") and callable(hook) and (not is_stock or "throughput" in source):
+                    yield name, hook
+
+
+class Validations:
+    """The validations of one fit.
+
+    Args:
+        manager: the manager of this replica.
+        trainer: the Trainer.
+        step: runs the module's `validation_step`.
+        pause: runs before each batch.
+        regroup: runs after the exchanges, in which the writer may have changed.
+    """
+
+    def __init__(
+        self,
+        manager: Manager,
+        trainer: Any,
+        *,
+        step: Callable[..., Any],
+        pause: Callable[[], None],
+        regroup: Callable[[], None],
+    ) -> None:
+        self._manager = manager
+        self._trainer = trainer
+        self._step = step
+        self._pause = pause
+        self._regroup = regroup
+        self._metrics: dict[str, Any] = {}
+        self._copies: dict[str, Any] = {}
+        """The metrics that answer the steps' calls, so that the real ones get each batch once, in order."""
+        self._calls: list[Any] = []
+        self._num_computes = 0
+        self._untraced = outside_compiler(self._call)
+
+    def reset(self, reset: Callable[[], None]) -> None:
+        """Call the loop's `reset`, and let it iterate over stand-ins for the loaders."""
+        combined = inside.validation_loaders(self._trainer)
+        loaders = [] if combined is None else combined.flattened
+        # Lightning reads ahead if a length is unknown, and would do so before the hooks of the start.
+        if not loaders or any(length_of(loader) is None for loader in loaders):
+            return reset()
+        combined.flattened = [
+            _StandIn(one, partial(self._batches, one, at)) for at, one in enumerate(loaders)
+        ]
+        try:
+            return reset()
+        finally:
+            combined.flattened = loaders
+
+    def _batches(self, loader: Any, number: int) -> Iterator[Any]:
+        trainer = self._trainer
+        self._metrics = {
+            name: module
+            for name, module in trainer.lightning_module.named_modules()
+            if any(kind.__module__.startswith("torchmetrics.") for kind in type(module).__mro__)
+        }
+        hooks = [*_script_hooks(trainer)]
+        limit = trainer.fit_loop.epoch_loop.val_loop.max_batches[number]
+        effects = partial(self._effects, has_hooks=bool(hooks))
+        divisible = loader if self._is_divisible(hooks) and self._copy_metrics() else None
+        division = Division(self._manager, divisible, effects, limit=int(limit))
+        is_divided = division.begin(number)
+        for position, batch in division.batches() if is_divided else ():
+            self._pause()
+            division.results[position] = self._record(batch, position, number)
+        self._copies = {}
+        self._regroup()
+        if not is_divided:
+            yield from loader
+            return
+        for calls, batch in division.in_order():
+            yield batch if calls is None else Evaluated(partial(self._replay, calls))
+
+    def _is_divisible(self, hooks: list[tuple[str, Any]]) -> bool:
+        """Return whether no hook needs the batches, or could read outputs that ftkit does not see."""
+        harmless = _HARMLESS.union(*(name.split(".") for name in self._metrics))
+        for name, hook in hooks:
+            code = getattr(inspect.unwrap(hook), "__code__", None)
+            if name in _BATCH_HOOKS or (name in _END_HOOKS and not (code and _names_in(code) <= harmless)):
+                return False
+        return (
+            "dataloader_iter"
+            not in inspect.signature(self._trainer.lightning_module.validation_step).parameters
+        )
+
+    def _copy_metrics(self) -> bool:
+        with suppress(Exception):  # A script's metric may hold anything.
+            self._copies = copy.deepcopy(self._metrics)
+            return True
+        return False
+
+    def _effects(self, *, has_hooks: bool) -> object:
+        trainer = self._trainer
+        module = trainer.lightning_module
+        variables = [*variables_of(module.validation_step), *variables_of(module.forward)]
+        roots = [module, trainer.datamodule, *trainer.callbacks, *variables, self._num_computes]
+        # A layer may count its calls. That matters only if the script has a hook that can report the number.
+        uncounted = () if has_hooks else [*module.modules()][1:]
+        return effects_on(roots, skipped=self._metrics.values(), uncounted=uncounted)
+
+    def _record(self, batch: Any, position: int, number: int) -> list[Any] | None:
+        """Run one step, and return its calls. The result is None if the step needs the earlier batches."""
+        module = self._trainer.lightning_module
+        batch = inside.transfer(self._trainer, batch, number)
+        computes = self._num_computes
+        calls = self._calls = []
+        with ExitStack() as stack:
+            for name, owner in {"": module, **self._metrics}.items():
+                methods = ("forward", "update", "reset", "compute") if name else ("log", "log_dict")
+                stack.enter_context(patched(owner, **{m: partial(self._untraced, name, m) for m in methods}))
+            inside.run_validation_step(self._trainer, self._step, batch, position, number)
+        for name, _, _, options in calls:
+            if not name and options.get("batch_size") is None:
+                with suppress(Exception):  # Lightning raises this error again if it needs the size.
+                    options["batch_size"] = inside.batch_size_of(self._trainer, batch)
+            if not name and callable(reduction := options.get("reduce_fx")):
+                options["reduce_fx"] = reduction.__name__
+        return None if position and computes != self._num_computes else calls
+
+    def _call(self, name: str, method: str, /, *args: Any, **options: Any) -> Any:
+        """Record a call of a metric's method, or of the module's if `name` is empty."""
+        if method == "compute":
+            self._num_computes += 1
+        else:
+            names = {id(metric): _METRIC + key.encode() for key, metric in self._metrics.items()}
+            call = map_instances(
+                nn.Module, lambda one: names.get(id(one), one), (name, method, args, options)
+            )
+            self._calls.append(map_instances(torch.Tensor, lambda one: one.detach().clone(), call))
+        return getattr(self._copies[name], method)(*args, **options) if name else None
+
+    def _replay(self, calls: list[Any]) -> None:
+        module = self._trainer.lightning_module
+        metrics = {_METRIC + name.encode(): metric for name, metric in self._metrics.items()}
+        calls = map_instances(torch.Tensor, lambda tensor: tensor.to(module.device), calls)
+        for name, method, args, options in map_instances(bytes, lambda one: metrics.get(one, one), calls):
+            getattr(self._metrics[name] if name else module, method)(*args, **options)
