@@ -1010,6 +1010,11 @@ def loops_of(manager: Manager) -> Loops:
     return manager._loops
 
 
+def trains_locally(manager: Manager) -> bool:
+    """Return whether DiLoCo or LocalSGD runs the steps, so that the script has no collectives."""
+    return manager._engine.driver.is_local
+
+
 def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     """Return whether a framework's script should log and save in this process.
 

@@ -394,6 +394,11 @@ class _Loader(PreparedLoader, LoaderState):
         self.move_parts_with(send_to_device)
         self.gradient_state = GradientState()
 
+    @property
+    def device(self) -> torch.device | None:
+        """The device to which the batches are moved."""
+        return self._device
+
     def __iter__(self) -> Iterator[Any]:
         self.begin()
         manager = self._prepared.manager

@@ -47,7 +47,7 @@ def early_end(package: Any) -> Any:
 
 def forward_loader_state(package: Any) -> None:
     """Let Fabric's wrapper of a loader show the properties that ftkit's loader adds."""
-    for name in ("is_at_end", "num_skipped"):
+    for name in ("is_at_end", "num_skipped", "begin_evaluation"):
         setattr(package.wrappers._FabricDataLoader, name, property(attrgetter(f"_dataloader.{name}")))
 
 

@@ -11,7 +11,6 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
-from types import CodeType
 from typing import Any
 
 import torch
@@ -21,19 +20,17 @@ from ftkit.algorithms.torch_inside import outside_compiler
 from ftkit.data.proxy import LoaderProxy, length_of, patched
 from ftkit.lightning import lightning_inside as inside
 from ftkit.manager import Manager
-from ftkit.preparation.evaluation.division import Division
-from ftkit.preparation.evaluation.effects import effects_on, variables_of
+from ftkit.preparation.evaluation.division import DividedPass
+from ftkit.preparation.evaluation.effects import effects_on
 from ftkit.preparation.torch_inside import map_instances
 
 _METRIC = b"\0ftkit metric\0"
 """The prefix of a byte string that stands for one of the module's metrics."""
-_BATCH_HOOKS = {"on_before_batch_transfer", "on_validation_batch_start", "on_validation_batch_end"}
-_END_HOOKS = {"on_validation_epoch_end", "on_validation_end"}
-_HARMLESS = {
-    *("log", "log_dict", "compute", "reset", "items", "item", "get", "float", "print", "super", "__class__"),
-    *("trainer", "callback_metrics", "sanity_checking", "current_epoch", "global_step", *_END_HOOKS),
+_READERS = {
+    *("on_before_batch_transfer", "on_validation_batch_start", "on_validation_batch_end"),
+    *("on_validation_epoch_end", "on_validation_end"),
 }
-"""A hook that uses only these names, and those of the metrics, cannot read outputs from a file or a list."""
+"""These hooks need the batches, or may read outputs from a place that ftkit does not see, such as a file."""
 
 
 class Evaluated:
@@ -55,20 +52,15 @@ class _StandIn(LoaderProxy):
         return self._batches()
 
 
-def _names_in(code: CodeType) -> set[str]:
-    inner = (_names_in(one) - {*one.co_freevars} for one in code.co_consts if isinstance(one, CodeType))
-    return {*code.co_names, *code.co_freevars}.union(*inner)
-
-
-def _script_hooks(trainer: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the hooks that are not Lightning's. `ThroughputMonitor` counts too, since it reads batches."""
+def _script_hooks(trainer: Any) -> Iterator[str]:
+    """Yield the names of the script's hooks. `ThroughputMonitor` counts too, since it reads batches."""
     for owner in (trainer.lightning_module, trainer.datamodule, *trainer.callbacks):
         for scope in (owner, *type(owner).__mro__):
             for name, hook in getattr(scope, "__dict__", {}).items():
                 source = str(getattr(hook, "__module__", ""))
                 is_stock = source.startswith(("lightning.", "pytorch_lightning.", "ftkit."))
                 if name.startswith("on_") and callable(hook) and (not is_stock or "throughput" in source):
-                    yield name, hook
+                    yield name
 
 
 class Validations:
@@ -125,11 +117,13 @@ class Validations:
             for name, module in trainer.lightning_module.named_modules()
             if any(kind.__module__.startswith("torchmetrics.") for kind in type(module).__mro__)
         }
-        hooks = [*_script_hooks(trainer)]
+        hooks = {*_script_hooks(trainer)}
         limit = trainer.fit_loop.epoch_loop.val_loop.max_batches[number]
         effects = partial(self._effects, has_hooks=bool(hooks))
-        divisible = loader if self._is_divisible(hooks) and self._copy_metrics() else None
-        division = Division(self._manager, divisible, effects, limit=int(limit))
+        takes = inspect.signature(trainer.lightning_module.validation_step).parameters
+        needs_batches = "dataloader_iter" in takes or hooks & _READERS
+        divisible = loader if not needs_batches and self._copy_metrics() else None
+        division = DividedPass(self._manager, divisible, effects, limit=int(limit))
         is_divided = division.begin(number)
         for position, batch in division.batches() if is_divided else ():
             self._pause()
@@ -142,18 +136,6 @@ class Validations:
         for calls, batch in division.in_order():
             yield batch if calls is None else Evaluated(partial(self._replay, calls))
 
-    def _is_divisible(self, hooks: list[tuple[str, Any]]) -> bool:
-        """Return whether no hook needs the batches, or could read outputs that ftkit does not see."""
-        harmless = _HARMLESS.union(*(name.split(".") for name in self._metrics))
-        for name, hook in hooks:
-            code = getattr(inspect.unwrap(hook), "__code__", None)
-            if name in _BATCH_HOOKS or (name in _END_HOOKS and not (code and _names_in(code) <= harmless)):
-                return False
-        return (
-            "dataloader_iter"
-            not in inspect.signature(self._trainer.lightning_module.validation_step).parameters
-        )
-
     def _copy_metrics(self) -> bool:
         with suppress(Exception):  # A script's metric may hold anything.
             self._copies = copy.deepcopy(self._metrics)
@@ -163,8 +145,7 @@ class Validations:
     def _effects(self, *, has_hooks: bool) -> object:
         trainer = self._trainer
         module = trainer.lightning_module
-        variables = [*variables_of(module.validation_step), *variables_of(module.forward)]
-        roots = [module, trainer.datamodule, *trainer.callbacks, *variables, self._num_computes]
+        roots = [module, trainer.datamodule, *trainer.callbacks, self._num_computes]
         # A layer may count its calls. That matters only if the script has a hook that can report the number.
         uncounted = () if has_hooks else [*module.modules()][1:]
         return effects_on(roots, skipped=self._metrics.values(), uncounted=uncounted)

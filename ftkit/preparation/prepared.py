@@ -519,6 +519,12 @@ class PreparedLoader(LoaderProxy):
             self.note_whole_length(length, None)
         return length
 
+    def begin_evaluation(self) -> tuple[Any, Callable[..., Any] | None]:
+        """Record an evaluation. Return torch's loader if it has all data, and how to move a batch."""
+        self._prepared.is_dealing = False
+        self._has_evaluated = self._has_ever_evaluated = True
+        return None if self._batches.has_shares else inner_loader(self._loader), self._source.move
+
     def _evaluate(self) -> Iterator[Any]:
         self._prepared.is_dealing = False
         self._has_evaluated = True

@@ -16,14 +16,14 @@ from transformers import Trainer
 
 from ftkit.data.proxy import LoaderProxy, inner_loader, patched
 from ftkit.manager import Manager
-from ftkit.preparation.evaluation.division import Division
-from ftkit.preparation.evaluation.effects import effects_on, variables_of
+from ftkit.preparation.evaluation.division import DividedPass
+from ftkit.preparation.evaluation.effects import effects_on
 
 
 class _Outputs(LoaderProxy):
     """Stands for the loader. It yields the outputs of the batches that some replica has evaluated."""
 
-    def __init__(self, loader: Any, division: Division) -> None:
+    def __init__(self, loader: Any, division: DividedPass) -> None:
         self._loader = loader
         self._division = division
 
@@ -83,7 +83,7 @@ class Evaluations:
             return loop(dataloader, *args, **kwargs)
         trainer = self._trainer
         divisible = inner_loader(dataloader) if self._is_divisible(dataloader) and len(args) < 2 else None
-        division = Division(self._manager, divisible, self._effects, by_group=True)
+        division = DividedPass(self._manager, divisible, self._effects, by_group=True)
         if divisible is not None:  # The loop does so too. A schedule-free optimizer changes the weights here.
             trainer.model.eval()
             getattr(trainer.optimizer, "eval", lambda: None)()
@@ -129,13 +129,8 @@ class Evaluations:
 
     def _effects(self) -> object:
         trainer = self._trainer
-        functions = (
-            *(type(trainer).prediction_step, trainer.compute_loss, trainer.compute_loss_func),
-            *(trainer.preprocess_logits_for_metrics, type(trainer.model).forward),
-        )
-        variables = [value for function in functions for value in variables_of(function)]
         # A layer may count its calls. That matters only if the script has code that can report the number.
         owners = [trainer, *trainer.callback_handler.callbacks]
         is_stock = all(type(one).__module__.startswith(("transformers.", "ftkit.")) for one in owners)
         uncounted = trainer.model.modules() if is_stock and trainer.compute_metrics is None else ()
-        return effects_on([trainer, *variables], uncounted=uncounted)
+        return effects_on([trainer], uncounted=uncounted)

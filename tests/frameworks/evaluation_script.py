@@ -15,6 +15,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+import ftkit
+
 SAMPLES, BATCH = 37, 4
 X = torch.randn(24 + SAMPLES, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, :3] + X[:, 3:]).argmax(1)
@@ -108,12 +110,9 @@ def with_lightning(net):
             self.log("loss", found["loss"], sync_dist=True)
             self.log("samples", float(len(batch["x"])), reduce_fx=torch.sum)
             self.log("mean_of_batches", self.accuracy(found["logits"], batch["labels"]))
+            self.log("accuracy", self.accuracy)
             self.scores.update(found["logits"], batch["labels"])
             self.log_dict(self.scores)
-
-        def on_validation_epoch_end(self):
-            self.log("accuracy", self.accuracy.compute())
-            self.accuracy.reset()
 
         def on_train_epoch_end(self):
             found = self.trainer.callback_metrics
@@ -131,6 +130,55 @@ def with_lightning(net):
     trainer.fit(
         Module(), DataLoader(TRAINING, 2), DataLoader(HELD_OUT, BATCH, num_workers=int(not args.dies))
     )
+
+
+def own_loop(net, manager, epochs, model, optimizer, training, held_out, backward=torch.Tensor.backward):
+    for _ in epochs:
+        model.train()
+        for item in training:
+            optimizer.zero_grad()
+            for batch in ftkit.parts(item):
+                backward(model(**batch)["loss"])
+            optimizer.step()
+        model.eval()
+        losses, correct, unused = (ftkit.PlannedSum(manager) for _ in range(3))
+        with torch.no_grad():
+            for batch in ftkit.parts(held_out):
+                found = model(**batch)
+                losses.add(found["loss"].item() * len(batch["x"]))
+                correct.add((found["logits"].argmax(1) == batch["labels"]).sum())
+        assert unused.total() == 0
+        net.report(losses.total() / SAMPLES, correct.total() / SAMPLES)
+
+
+def objects(net):
+    return net, torch.optim.SGD(net.parameters(), 0.1), DataLoader(TRAINING, 2), DataLoader(HELD_OUT, BATCH)
+
+
+def with_loop(net):
+    *trained, held_out = objects(net)
+    with ftkit.Manager() as manager:
+        own_loop(net, manager, manager.epochs(2), *ftkit.prepare(manager, *trained), held_out)
+
+
+def with_accelerate(net):
+    from ftkit.accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    prepared = accelerator.prepare(*objects(net))
+    own_loop(net, accelerator.manager, accelerator.epochs(2), *prepared, accelerator.backward)
+
+
+def with_fabric(net):
+    import lightning
+
+    from ftkit.lightning.fabric import FtkitStrategy
+
+    fabric = lightning.Fabric(accelerator="cpu", strategy=FtkitStrategy())
+    fabric.launch()
+    _, optimizer, *loaders = objects(net)
+    prepared = *fabric.setup(net, optimizer), *fabric.setup_dataloaders(*loaders)
+    own_loop(net, fabric.strategy.manager, fabric.strategy.epochs(2), *prepared, fabric.backward)
 
 
 sys.stdout = sys.stderr

@@ -8,7 +8,7 @@ import pytest
 
 SCRIPT = Path(__file__).with_name("evaluation_script.py")
 SAMPLES = [*range(37)]
-INTERFACES = ["trainer", "lightning"]
+INTERFACES = ["trainer", "lightning", "loop"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -64,3 +64,9 @@ def test_the_ranks_of_two_replicas_evaluate_each_sample_once(run, interface):
 def test_a_model_that_collects_its_outputs_sees_all_samples_in_order_on_each_replica(run, interface):
     survivors, _ = run(interface, "--by-hand")
     assert [row["collected"] for one in survivors for row in one.rows() if "found" in row] == [SAMPLES] * 4
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("interface", ["accelerate", "fabric"])
+def test_an_own_loop_divides_a_loader_that_its_framework_has_prepared(run, interface):
+    assert run(interface)[1] == [SAMPLES] * 2

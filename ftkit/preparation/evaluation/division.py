@@ -27,7 +27,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Seque
 from ftkit.core.script_states import State
 from ftkit.data.discovery.fingerprints import sampled_fields
 from ftkit.data.sources.sharding import is_batch_shard
-from ftkit.manager import Manager, adapter_interface, loops_of, state_of
+from ftkit.manager import Manager, adapter_interface, loops_of, state_of, trains_locally
 from ftkit.runtime.checks.batch_check import tensors_within
 from ftkit.runtime.state.digest import checksums
 from ftkit.runtime.state.seeds import global_generators, seeded
@@ -65,7 +65,7 @@ def _indices_of(loader: Any, limit: int | None) -> list[Any]:
     return [*islice(outer, limit)] if type(inner) is BatchSampler and type(inner.sampler) in fixed else []
 
 
-class Division:
+class DividedPass:
     """One pass over an evaluation loader. All ranks of all replicas must make it at the same place.
 
     Args:
@@ -108,11 +108,9 @@ class Division:
         manager = self._manager
         runtime = self._runtime
         is_sharded = runtime.copies < manager.settings.group_world_size  # Its ranks need equal passes.
-        if (
-            is_sharded
-            or not runtime.is_between_steps
-            or loops_of(manager).script.state is State.REPEATED_HEAD
-        ):
+        is_repeated = loops_of(manager).script.state is State.REPEATED_HEAD
+        is_outside = runtime.closed or not manager.quorum_id or runtime.is_left_out(on_all_ranks=True)
+        if is_sharded or is_repeated or is_outside or runtime.in_step or trains_locally(manager):
             return False
         claim = ""
         if len(self) > 1 and manager.num_participants() * runtime.copies > 1:
@@ -180,7 +178,7 @@ class Division:
         """Yield some batches. Return whether evaluating them has had no other effect than their results."""
         if not positions:
             return True
-        with self._runtime.unanswered() as asked:
+        with self._runtime.channel() as channel, channel.withholding() as asked:
             before = self._describe()
             yield from zip(positions, loading, strict=False)
             return before == self._describe() and not asked
@@ -199,7 +197,8 @@ class Division:
     def _exchange(self, claim: str, results: bytes = b"") -> bool:
         """Return whether all ranks that answer make the same claim. If so, take their results."""
         own = _Message(self._worker, self._plane, claim, results)
-        answers = self._runtime.exchange_between_steps(msgspec.msgpack.encode(own))
+        with self._runtime.channel() as channel:
+            answers = channel.all_gather(msgspec.msgpack.encode(own)) or []
         try:
             messages = [msgspec.msgpack.decode(answer, type=_Message) for answer in answers]
         except msgspec.DecodeError:  # A peer is in another collective.

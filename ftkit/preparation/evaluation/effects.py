@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Iterable
 from itertools import islice
 from numbers import Number
 from types import FunctionType, MethodType, ModuleType
@@ -65,11 +63,3 @@ def _members(value: object, *, has_counters: bool) -> Any:
     if is_code or is_foreign or isinstance(value, Dataset):
         return ()
     return [one for _, one in sorted(attributes_of(value).items()) if has_counters or type(one) is not int]
-
-
-def variables_of(function: Callable[..., Any]) -> list[object]:
-    """Return the values of the global and enclosing variables that a function names."""
-    with suppress(TypeError, ValueError):  # It is no Python function, or a variable has no value yet.
-        variables = inspect.getclosurevars(inspect.unwrap(function))
-        return [value for _, value in sorted({**variables.globals, **variables.nonlocals}.items())]
-    return []

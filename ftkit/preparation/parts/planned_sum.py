@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import reduce
 from itertools import compress
+from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -18,11 +23,41 @@ _OUTSIDE = (
 _SHAPES = (
     "the values of a PlannedSum must have one shape on all ranks, but this rank has added a tensor of %s"
 )
+_UNFINISHED = (
+    "this PlannedSum lacks some batches, because the loop over `ftkit.parts(loader)` has not ended. "
+    "Read the total after that loop. To evaluate on fewer samples, give the loader a Subset instead of "
+    "leaving the loop early"
+)
+_MIXED = "a PlannedSum adds up either a training step or an evaluation, but the script has used one for both"
 _TYPES = (
     *(torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64),
 )
 _MOST_DIMS = 8
+
+_unused: WeakKeyDictionary[PlannedSum, None] = WeakKeyDictionary()
+"""The sums that the script has not read yet, in the order of their creation."""
+_record: ContextVar[Callable[[PlannedSum, Any], None] | None] = ContextVar("record", default=None)
+
+
+def unused_sums() -> list[PlannedSum]:
+    """Return the sums to which an evaluation may add. The ranks know them by their places in this list."""
+    return [one for one in [*_unused] if not one._is_trained]
+
+
+@contextmanager
+def evaluating(sums: list[PlannedSum], record: Callable[[PlannedSum, Any], None]) -> Iterator[None]:
+    """Pass all that the block adds to `record`. The `sums` have no total unless the block reaches its end."""
+    token = _record.set(record)
+    for one in sums:
+        one._is_complete = False
+        one._has_seen_evaluation = True
+    try:
+        yield
+    finally:
+        _record.reset(token)
+    for one in sums:
+        one._is_complete = True
 
 
 class PlannedSum:
@@ -38,13 +73,20 @@ class PlannedSum:
 
     As `dist.all_reduce` does, the total counts a batch once for each rank that reads it. Without a planned
     batch, it covers the ranks that are present.
+
+    In an evaluation, create the sum before `for batch in ftkit.parts(loader)`. After that loop, the total
+    counts each batch of the loader once, and reading it needs no peer.
     """
 
     def __init__(self, manager: Manager) -> None:
+        self.manager = manager
         self._runtime = loader_interface(manager)
         self._passes = passes_of(manager)
         self._own: float | torch.Tensor = 0.0
         self._types: set[torch.dtype] = set()
+        self._is_complete = True
+        self._has_seen_evaluation = self._is_evaluated = self._is_trained = False
+        _unused[self] = None
 
     def add(self, value: float | torch.Tensor) -> None:
         """Add the number or tensor of the running batch. This call waits neither for a peer nor for a GPU.
@@ -52,10 +94,21 @@ class PlannedSum:
         Raises:
             ConfigError: the script has set a plan, and the call is outside of `ftkit.parts`.
         """
+        if (record := _record.get()) is not None:
+            record(self, value)
+            return
+        self._is_trained = True
         planned = self._passes.planned
         if planned.may_lack and self._runtime.counts and not planned.in_part:
             planned.object_to(_OUTSIDE)
-        counts = not (planned.in_trial or self._passes.stands_in)
+        self._add(value, counts=not (planned.in_trial or self._passes.stands_in))
+
+    def add_evaluated(self, value: float | torch.Tensor) -> None:
+        """Add a value that some rank has evaluated. `ftkit.parts` calls this for all values on each rank."""
+        self._is_evaluated = True
+        self._add(value, counts=True)
+
+    def _add(self, value: float | torch.Tensor, *, counts: bool) -> None:
         if isinstance(value, torch.Tensor):  # Even a filler shows the total's type, shape and device.
             self._types.add(value.dtype if value.dtype in _TYPES else torch.int64)
             value = value.detach().double()
@@ -75,8 +128,14 @@ class PlannedSum:
         batches of a replica that has just failed.
 
         Raises:
-            ConfigError: the ranks have added tensors of different shapes.
+            ConfigError: the ranks have added tensors of different shapes, or an evaluation is unfinished.
         """
+        if not self._is_complete or _record.get() is not None:
+            raise ConfigError(_UNFINISHED)
+        if self._is_evaluated and self._is_trained:
+            raise ConfigError(_MIXED)
+        _unused.pop(self, None)
+        is_empty = self._has_seen_evaluation and not (self._is_trained or self._runtime.in_step)
         own = self._own
         shape = [*own.shape] if isinstance(own, torch.Tensor) else []
         device = own.device if isinstance(own, torch.Tensor) else None
@@ -88,8 +147,11 @@ class PlannedSum:
             device is not None and device.type != "cpu",
         ]
         head += [one in self._types for one in _TYPES] + (shape + [0] * _MOST_DIMS)[:_MOST_DIMS]
-        with self._runtime.channel() as channel:
-            found = channel.sum(head)
+        with ExitStack() as stack:
+            add_up: Callable[[list[float]], list[float] | None] = list  # An evaluation's sum is complete.
+            if not (self._is_evaluated or is_empty):
+                add_up = stack.enter_context(self._runtime.channel()).sum
+            found = add_up(head)
             number, num_shaped, num_dims, num_on_gpus, *rest = found or head
             values = [number]
             if num_shaped:
@@ -100,7 +162,7 @@ class PlannedSum:
                     raise ConfigError(_SHAPES % shape)
                 shape = common
                 values = torch.as_tensor(own, dtype=torch.float64).expand(shape).flatten().tolist()
-                found = found and channel.sum(values)
+                found = found and add_up(values)
                 values = found or values
         if found is None:
             values = [one or 1.0 for one in values]

@@ -16,15 +16,17 @@ from contextlib import AbstractContextManager, ExitStack, closing
 from contextvars import ContextVar
 from functools import partial
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 from weakref import WeakMethod
 
 import torch
+from torch.utils.data import DataLoader
 
 from ftkit.algorithms.torch_inside import muted, outside_compiler
 from ftkit.data.drawn import Drawn, LoadedPart
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
+from ftkit.preparation.evaluation.own_loop import evaluate, is_loader
 from ftkit.preparation.parts.origins import Origins
 from ftkit.preparation.parts.traces import Traces
 from ftkit.preparation.parts.variables import Variables
@@ -309,7 +311,11 @@ def _take_from_graph(parameters: Sequence[torch.Tensor]) -> None:
 _advance: Callable[..., Any] = outside_compiler(next)
 
 
-def parts(batch: T) -> Iterator[T]:
+@overload
+def parts(batch: DataLoader[Any]) -> Iterator[Any]: ...
+@overload
+def parts(batch: T) -> Iterator[T]: ...
+def parts(batch: Any) -> Iterator[Any]:
     """Yield the batches that this rank must run forward and backward for one item of a prepared loader.
 
     The ranks that are present then train on the batches of all planned ranks::
@@ -331,11 +337,18 @@ def parts(batch: T) -> Iterator[T]:
 
     With `planned_batch=False`, or during an evaluation, this function yields `batch` once.
 
+    To divide an evaluation among the ranks, pass the loader itself, under `torch.no_grad()`. Each rank then
+    gets only some of its batches, and each `PlannedSum` covers all of them after the loop. While the job
+    runs, all ranks must run that loop at the same place.
+
     Raises:
         ConfigError: the body of the loop reads gradients, changes them other than through `backward()`,
             changes a parameter, adds to a variable, steps an optimizer, or runs a collective. A job that has
             set no plan waits for absent replicas instead. Leaving the loop early fails the step.
     """
+    if is_loader(batch):
+        yield from evaluate(batch)
+        return
     if not isinstance(batch, Parts):
         is_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
         if is_training and (found := _opener.get()) and (opener := found()):

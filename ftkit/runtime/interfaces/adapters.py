@@ -43,7 +43,6 @@ class AdapterInterface(StepInterface):
         self.follow_scaler = step.passes.norms.follow
         self.declare_position = state.positions.add
         self.end_validation = state.rewind.end
-        self.unanswered = step.questions.withholding
 
     @property
     def role(self) -> Role:
@@ -69,19 +68,6 @@ class AdapterInterface(StepInterface):
     def awaits_optimizer(self) -> bool:
         """Whether another optimizer has its turn in this iteration of the script's loop."""
         return not self._step.rank.loop.is_at_top
-
-    @property
-    def is_between_steps(self) -> bool:
-        """Whether this replica has peers, which it can ask without beginning or disturbing a step."""
-        is_member = self.joined and self._step.quorums.quorum is not None and not self.closed
-        return is_member and not (
-            self._driver.is_local or self.in_step or self.is_left_out(on_all_ranks=True)
-        )
-
-    def exchange_between_steps(self, payload: bytes) -> list[bytes]:
-        """Return the payloads of all ranks of all live replicas, or an empty list if they do not answer."""
-        with self.channel() as channel:
-            return channel.all_gather(payload) or []
 
     def objects(self) -> Mapping[str, Stateful]:
         """Return the objects that the script has passed as `state=` or to `register_state`."""

@@ -40,6 +40,8 @@ class Channel:
         self._survivors = survivors
         self._step = step
         self._connections = step.quorums.connections
+        self.withholding = step.questions.withholding
+        """Returns a context in which the script's calls reach no peer."""
         self.settle = step.head_answers.settle
         """Replaces the answer to one of the script's own calls with the job's, if the job has made it."""
 
