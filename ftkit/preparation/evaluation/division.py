@@ -196,6 +196,8 @@ class DividedPass:
 
     def _exchange(self, claim: str, results: bytes = b"") -> bool:
         """Return whether all ranks that answer make the same claim. If so, take their results."""
+        if self._runtime.is_left_out(on_all_ranks=True):  # It rejoins at its next step, and not here.
+            return False
         own = _Message(self._worker, self._plane, claim, results)
         with self._runtime.channel() as channel:
             answers = channel.all_gather(msgspec.msgpack.encode(own)) or []
