@@ -20,6 +20,7 @@ from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of, refusals_of, state_of
+from ftkit.preparation.evaluation.effects import effects_on
 from ftkit.preparation.torch_inside import host_copy, remember_members
 from ftkit.runtime.features.trained_weights import WeightChanges
 from ftkit.runtime.state.objects import load_object
@@ -353,11 +354,11 @@ def _sendable(trainer: Any, parts: Mapping[str, Any], what: str) -> dict[str, An
     """Return the entries of `parts` that can be sent to another replica.
 
     An entry can be sent if it holds only tensors, numbers, strings and containers of those. Any other entry
-    stops the job.
+    stops the job if it changes.
     """
     found = {name: part for name, part in parts.items() if can_be_sent(part)}
     for name in parts.keys() - found.keys():
-        refusals_of(trainer.strategy.manager).add_unsendable(f"{what} {name!r}")
+        refusals_of(trainer.strategy.manager).add_unsendable(f"{what} {name!r}", effects_on([parts[name]]))
     return found
 
 

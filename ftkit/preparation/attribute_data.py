@@ -105,6 +105,8 @@ class ChangedData:
             marks = self._marks(holder) if known == id(holder) else {}
             values = self._attributes(holder)
             changed = {key: values[key] for key, mark in marks.items() if before.get(key, ...) != mark}
+            if not name.startswith(LAYER):
+                changed = {key: _without_graphs(value) for key, value in changed.items()}
             sendable = {key: value for key, value in changed.items() if _can_send(value, weights)}
             has_data = _is_helper(holder) or not all(isinstance(one, _SCALARS) for one in sendable.values())
             # A layer's cache is of no use without its other parts.
@@ -184,6 +186,13 @@ def _mark_of(value: Any) -> object:
     return tree, [
         (one.data_ptr(), version_of(one)) if one.nbytes > _LARGE_BYTES else checksum([one]) for one in tensors
     ]
+
+
+def _without_graphs(value: Any) -> Any:
+    """Detach the outputs that a list has collected, because no later pass computes those again."""
+    if type(value) is not list:
+        return value
+    return map_instances(torch.Tensor, lambda one: one if one.is_leaf else one.detach(), value)
 
 
 def _can_send(value: Any, weights: set[int]) -> bool:

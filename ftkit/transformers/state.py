@@ -26,6 +26,7 @@ from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
 from ftkit.preparation.attribute_data import ChangedData, is_own_class
 from ftkit.preparation.attributes import ModelAttributes, layers_of
+from ftkit.preparation.evaluation.effects import effects_on
 from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -66,7 +67,7 @@ class TrainerParts:
         declared: Collection[object],
         *,
         shares_loss: Callable[[], bool],
-        refuse: Callable[[str], None],
+        refuse: Callable[[str, object], None],
     ) -> None:
         """The objects in `declared` carry their own state, so nothing else of them is sent.
 
@@ -262,8 +263,7 @@ class TrainerParts:
     def _object_states(self) -> dict[str, Any]:
         states = {name: found.state_dict() for name, found in self._objects(self._declared).items()}
         for name in [name for name, state in states.items() if not can_be_sent(state)]:
-            del states[name]
-            self._refuse(f"the state_dict() of {name}")
+            self._refuse(f"the state_dict() of {name}", effects_on([states.pop(name)]))
         return states
 
     def _scores(self) -> dict[str, Any]:

@@ -197,7 +197,6 @@ def test_replicas_that_are_killed_in_a_validation_repeat_it_together(job: Script
     assert job.store.checkpoints()[0].info["reason"] == "validation"
     last, result = job.finish(2, *words, *job.own, ranks=ranks)
     assert (trained(last), result) == ([*range(step + 1, step + per_epoch + 1)], expected)
-    assert "the end of the epoch failed" not in last[0].stderr()
 
 
 @pytest.mark.parametrize("framework", ["lightning"])

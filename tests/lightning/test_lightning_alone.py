@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -204,3 +205,34 @@ def test_a_joining_replica_learns_of_the_last_checkpoint() -> None:
     vars(trainers[0].checkpoint_callback).update(known)
     load_place(trainers[1], save_place(trainers[0]))
     assert vars(trainers[1].checkpoint_callback).items() >= known.items()
+
+
+@pytest.mark.parametrize("changes", [False, True])
+def test_a_checkpoint_entry_that_cannot_be_sent_is_refused_only_if_it_changes(tmp_path, changes):
+    import lightning
+
+    from ftkit.errors import ConfigError
+    from ftkit.lightning import FtkitStrategy
+
+    class Own:
+        count = 0
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = torch.nn.Linear(1, 1)
+
+        def training_step(self, batch):
+            return self.net(batch).sum()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["own"] = Own()
+            checkpoint["own"].count = self.global_step * changes
+
+    strategy = FtkitStrategy(alone=True, checkpoint_dir=tmp_path, checkpoint_every=2)
+    trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=1, barebones=True)
+    with pytest.raises(ConfigError, match="entry 'own'") if changes else nullcontext():
+        trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(8, 1)))

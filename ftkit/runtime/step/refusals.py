@@ -33,6 +33,7 @@ class Refusals(Feature):
         self._own: dict[str, str] = {}
         """Each reason, and the same text with the script's line."""
         self._agreed = ""
+        self._unsendable: dict[str, object] = {}
         self._of_resume: set[str] = set()
         """The reasons that also stop a single replica."""
         self.follows_torchft = False
@@ -64,9 +65,13 @@ class Refusals(Feature):
             self._of_resume.add(reason)
         self.add(reason)
 
-    def add_unsendable(self, what: str) -> None:
-        """Call `add_for_resume` for a part of a framework's state that no heal or checkpoint can hold."""
-        self.add_for_resume(_UNSENDABLE % what)
+    def add_unsendable(self, what: str, description: object = None) -> None:
+        """Call `add_for_resume` for a part of a framework's state that no heal or checkpoint can hold.
+
+        A part whose `description` never changes is accepted, because each process builds it by itself.
+        """
+        if description is None or self._unsendable.setdefault(what, description) != description:
+            self.add_for_resume(_UNSENDABLE % what)
 
     def stop(self, reason: str) -> bool:
         """Stop the job in the running vote, and return whether that is allowed.
