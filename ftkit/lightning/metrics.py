@@ -10,11 +10,14 @@ import importlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
+from operator import methodcaller
 from typing import Any
 
 import torch
 
 from ftkit.loop.savepoint import Savepoint
+from ftkit.preparation.torch_inside import map_instances
+from ftkit.runtime.state.values import deserialize, serialize
 
 
 class SharedMetrics:
@@ -53,6 +56,46 @@ class SharedMetrics:
             yield
         finally:
             self._set(self._ours)
+
+
+class ValidatedMetrics:
+    """Sends the totals of the metrics that only validations update, such as the best score so far.
+
+    All replicas hold the same totals there. A metric that training updates holds one replica's share instead.
+    """
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._model = model
+        self._counts: dict[str, int] = {}
+        """The number of updates of each such metric after the last validation."""
+
+    def _named(self) -> dict[str, Any]:
+        return {
+            name: one for name, one in self._model.named_modules() if hasattr(one, "distributed_available_fn")
+        }
+
+    def validate(self, run: Callable[[], Any]) -> Any:
+        """Call Lightning's validation loop `run`, and note which metrics have got all updates from it."""
+        metrics = self._named().items()
+        pure = {name: one for name, one in metrics if one._update_count in (0, self._counts.get(name))}
+        found = run()
+        self._counts = {name: one._update_count for name, one in pure.items()}
+        return found
+
+    def save(self) -> bytes:
+        """Return those totals as bytes, because a joiner's lists of totals have other lengths."""
+        metrics = self._named().items()
+        kept = {name: one for name, one in metrics if 0 < one._update_count == self._counts.get(name)}
+        return serialize({name: [one._update_count, _totals(one)] for name, one in kept.items()})
+
+    def load(self, saved: bytes | None) -> None:
+        """Load a result of `save`."""
+        metrics = self._named()
+        for name, (count, totals) in (deserialize(saved) if saved else {}).items():
+            if (metric := metrics.get(name)) is not None:
+                moved = map_instances(torch.Tensor, methodcaller("to", metric.device, copy=True), totals)
+                _set_totals(metric, {**moved, "_update_count": count, "_computed": None})
+                self._counts[name] = count
 
 
 def save_totals(metrics: list[Any], results: Any) -> Savepoint:

@@ -19,6 +19,7 @@ from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import attributes_of_fit
 from ftkit.lightning.before_hooks import BeforeHooks
+from ftkit.lightning.metrics import ValidatedMetrics
 from ftkit.manager import adapter_interface, loops_of, refusals_of, state_of
 from ftkit.preparation.evaluation.effects import effects_on
 from ftkit.preparation.torch_inside import host_copy, remember_members
@@ -85,6 +86,7 @@ class SharedState:
         self._trainer = strategy.lightning_module.trainer
         self.attributes, self.data = attributes_of_fit(self._trainer)
         self._before_hooks = BeforeHooks(self._trainer, self.attributes)
+        self.validated = ValidatedMetrics(strategy.lightning_module)
         self._received: Any = None
         """A copy of the training state that another replica has sent, or None.
 
@@ -105,6 +107,7 @@ class SharedState:
             **save_place(self._trainer, clone=lambda part: part),  # a callback may hold a whole model
             "attributes": self.attributes.save(),
             "data": self.data.save(),
+            "validated": self.validated.save(),
         }
         runtime = adapter_interface(self._strategy.manager)
         with patched(self, _before_validation=before):
@@ -149,6 +152,7 @@ class SharedState:
             "hooks": {} if strategy.shards else _save_hooks(trainer),
             "attributes": self.attributes.save(),
             "data": self.data.save(),
+            "validated": self.validated.save(),
             "unpruned": [
                 None if _is_alias(*pair) else pair[0].detach() for pair in inside.lottery_tickets(trainer)
             ],
@@ -303,6 +307,7 @@ class SharedState:
         trainer = self._trainer
         self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
         self.data.load(state.get("data", ()), strategy.root_device)
+        self.validated.load(state.get("validated"))
         load_place(trainer, state)
         strategy.batch_hooks.load(trainer, state["hooked_batches"])
         if not strategy.shards:

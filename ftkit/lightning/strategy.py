@@ -166,6 +166,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
             self._until_teardown.enter_context(
                 patched(loop, reset=partial(self._reset_validation, loop.reset))
             )
+        validate = partial(self._shared.validated.validate, loop.run)
+        self._until_teardown.enter_context(patched(loop, run=validate))
         if manager.settings.checkpoint_dir is not None:
             adapter_interface(manager).declare_validation()
             self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))

@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
+
+import ftkit
 
 SCRIPT = Path(__file__).with_name("evaluation_script.py")
 SAMPLES = [*range(37)]
@@ -70,3 +73,12 @@ def test_a_model_that_collects_its_outputs_sees_all_samples_in_order_on_each_rep
 @pytest.mark.parametrize("interface", ["accelerate", "fabric"])
 def test_an_own_loop_divides_a_loader_that_its_framework_has_prepared(run, interface):
     assert run(interface)[1] == [SAMPLES] * 2
+
+
+def test_a_loader_in_a_progress_bar_is_evaluated():
+    tqdm = pytest.importorskip("tqdm").tqdm
+    with ftkit.Manager(alone=True) as manager, torch.no_grad():
+        total = ftkit.PlannedSum(manager)
+        for batch in ftkit.parts(tqdm(torch.utils.data.DataLoader(range(5), 2), disable=True)):
+            total.add(batch.sum())
+        assert total.total() == 10

@@ -209,8 +209,6 @@ def test_a_joining_replica_learns_of_the_last_checkpoint() -> None:
 
 @pytest.mark.parametrize("changes", [False, True])
 def test_a_checkpoint_entry_that_cannot_be_sent_is_refused_only_if_it_changes(tmp_path, changes):
-    import lightning
-
     from ftkit.errors import ConfigError
     from ftkit.lightning import FtkitStrategy
 
@@ -236,3 +234,45 @@ def test_a_checkpoint_entry_that_cannot_be_sent_is_refused_only_if_it_changes(tm
     trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=1, barebones=True)
     with pytest.raises(ConfigError, match="entry 'own'") if changes else nullcontext():
         trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(8, 1)))
+
+
+def test_a_metric_that_spans_validations_survives_a_resume(tmp_path):
+    import torchmetrics
+
+    from ftkit.lightning import FtkitStrategy
+
+    class Best(lightning.LightningModule):
+        def __init__(self, crashes):
+            super().__init__()
+            self.net, self.crashes = torch.nn.Linear(1, 1), crashes
+            self.best, self.trained = torchmetrics.MaxMetric(), torchmetrics.SumMetric()
+
+        def on_train_start(self):
+            self.best.reset()
+
+        def training_step(self, batch):
+            if self.crashes and self.global_step == 7:
+                raise ZeroDivisionError
+            self.trained.update(1)
+            return self.net(batch).sum()
+
+        def validation_step(self, batch):
+            pass
+
+        def on_validation_epoch_end(self):
+            self.best.update(100 - self.current_epoch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def fit(module):
+        strategy = FtkitStrategy(alone=True, checkpoint_dir=tmp_path, checkpoint_every=5)
+        trainer = lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=3, barebones=True)
+        trainer.fit(module, DataLoader(torch.ones(4, 1)), DataLoader(torch.ones(2, 1)))
+        return module
+
+    with pytest.raises(ZeroDivisionError):
+        fit(Best(True))
+    resumed = fit(Best(False))
+    assert resumed.trained.compute() < 12, "it has resumed, and has received no share of the training"
+    assert resumed.best.compute() == 100

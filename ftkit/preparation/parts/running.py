@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.algorithms.torch_inside import muted, outside_compiler
 from ftkit.data.drawn import Drawn, LoadedPart
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
 from ftkit.preparation.evaluation.own_loop import evaluate, is_loader
@@ -348,6 +349,10 @@ def parts(batch: Any) -> Iterator[Any]:
     """
     if is_loader(batch):
         yield from evaluate(batch)
+        return
+    if hasattr(type(batch), "set_postfix") and is_loader(batch.iterable):  # It is a progress bar of tqdm.
+        with patched(batch, iterable=evaluate(batch.iterable)):
+            yield from batch
         return
     if not isinstance(batch, Parts):
         is_training = torch.is_grad_enabled() and not torch.compiler.is_compiling()
