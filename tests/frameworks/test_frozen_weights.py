@@ -73,10 +73,9 @@ def train(habit, device, hook=None):
         ("perturb first", "1.1"),
     ],
 )
-def test_a_change_of_frozen_weights_is_undone_with_its_iteration(habit, point, device, caplog):
+def test_a_change_of_frozen_weights_is_undone_with_its_iteration(habit, point, device):
     found = train(habit, device, once(point, "2.1", "3.1", do=fail))
     torch.testing.assert_close(found, train(habit, device), rtol=0, atol=0)
-    assert "that write stays" not in caplog.text
 
 
 def test_a_write_that_cannot_be_undone_restarts_the_replica():

@@ -19,7 +19,7 @@ OTHER_STEPS = {
     "lottery_ticket_pruning_with_different_seeds": 6,
     "rejoin_in_the_batchnorm_epoch_of_weight_averaging": 8,
     "weights_that_one_late_forward_pass_resets_train_to_the_end": 3,
-    # With any batch, a failed step cannot undo the first change of a large buffer, and ftkit warns of that.
+    # With any batch, a failed step cannot undo the first change of a large buffer, so the job restarts.
     "large_buffer_that_is_first_written_late_through_data": 4,
 }
 """The steps of the kill in those situations for which neither their own step nor the early one fits."""
