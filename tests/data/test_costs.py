@@ -88,10 +88,12 @@ def test_a_replica_that_deals_a_step_differently_must_leave(replicas):
     assert_equal(state, plain_torch(network(), DRAWS * 2))
 
 
+@pytest.mark.slow
 def test_the_workers_prefetch_the_batches_that_the_costs_deal(replicas, monkeypatch):
+    """The replicas are threads, so a forked worker could inherit a lock that the other replica holds."""
     taken, take = [], Prefetcher._take
     monkeypatch.setattr(Prefetcher, "_take", lambda self: taken.append(take(self)) or taken[-1])
-    on_two_replicas(replicas, [LENGTHS] * 2, num_workers=1)
+    on_two_replicas(replicas, [LENGTHS] * 2, num_workers=1, multiprocessing_context="spawn")
     later = [batch for batch in taken if batch[0].tolist() in ROWS[4 * PLAN :].tolist()]
     assert len(later) == 2 * PLAN  # The first step loads twice, to check that the batches are repeatable.
 
