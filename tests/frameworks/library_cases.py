@@ -11,7 +11,7 @@ import json
 import logging
 import logging.handlers
 import tarfile
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -138,7 +138,7 @@ def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: 
     gc.collect()
     log, model = logging.handlers.BufferingHandler(10), nn.Linear(4, 3)
     logging.getLogger("ftkit.runtime.checks.library_check").handlers[:] = [log]
-    with manager(settings) as m:
+    with suppress(*[ConfigError] * (not is_ported)), manager(settings) as m:  # The shutdown repeats it.
         m.register_state({"model": model})
         net = ftkit.DistributedDataParallel(m, model)
         optimizer = ftkit.Optimizer(m, torch.optim.SGD(model.parameters(), 0.1))
@@ -155,10 +155,15 @@ def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: 
             DistributedSampler(range(SAMPLES), shuffle=False),
             OrderedDistributedSampler(range(SAMPLES)),
         ]
-        gradients = train(net, optimizer, rank, losses(m if is_ported else None))
+        gradients, refusal = {}, ""
+        try:
+            gradients = train(net, optimizer, rank, losses(m if is_ported else None))
+        except ConfigError as error:
+            refusal = str(error)
         del harmless
     named = [record.args[0].split(", ") for record in log.buffer]
-    return {"rank": rank, "named": named, "gradients": gradients, "samples": is_ported and read(sources)}
+    found = {"rank": rank, "named": named, "gradients": gradients, "refusal": refusal}
+    return found | {"samples": is_ported and read(sources)}
 
 
 def judge_loader(place: Place, settings: dict[str, Any], kind: str) -> str:

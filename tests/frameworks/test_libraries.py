@@ -130,9 +130,10 @@ def test_each_library_is_named_until_it_is_ported_and_then_gives_the_result_of_d
         ddp = found["ddp"][ported["rank"]]
         assert unchanged["named"] == [sorted([*ddp["samples"], *ddp["gradients"]])]
         assert not ported["named"]
+        assert not ported["refusal"]
         assert ported["samples"] == ddp["samples"]
         torch.testing.assert_close(ported["gradients"], ddp["gradients"], rtol=1e-4, atol=1e-5)
-        assert unchanged["gradients"]["ClipLoss"] != pytest.approx(ddp["gradients"]["ClipLoss"], abs=1e-3)
+        assert "cannot reach the other replicas" in unchanged["refusal"]
 
 
 @pytest.mark.extended
