@@ -246,6 +246,15 @@ def keeps_one_for_each(_, model, item):
         index += 1  # noqa: SIM113
 
 
+def fills_a_buffer_again(_, model, item):
+    """For the last part, the later loop writes the values that the buffer already has."""
+    for batch in ftkit.parts(item):
+        target = batch[:, :1] * 1
+    for batch in ftkit.parts(item):
+        target.copy_(batch[:, :1])
+        (model(batch) - target).square().mean().backward()
+
+
 def changes_harmless_variables(manager, model, item):
     seconds = skipped = most = 0
     weights, has_row = torch.ones(1), False
@@ -265,7 +274,7 @@ def changes_harmless_variables(manager, model, item):
 
 
 @pytest.mark.parametrize("present", [1, 2])
-@pytest.mark.parametrize("passes", [keeps_one_for_each, changes_harmless_variables])
+@pytest.mark.parametrize("passes", [keeps_one_for_each, fills_a_buffer_again, changes_harmless_variables])
 def test_variables_that_change_no_result_are_accepted(replicas, present, passes):
     for state in of_two(replicas, present, lambda manager, _: train_with(manager, passes)):
         assert_equal(state, plain_torch(network(), PAIRS))

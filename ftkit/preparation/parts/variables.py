@@ -20,6 +20,7 @@ from typing import NamedTuple, TypeVar, cast
 
 import torch
 
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.data.drawn import LoadedPart
 from ftkit.runtime.checks.group_calls import parse_source
 from ftkit.runtime.state.digest import sums_of
@@ -154,6 +155,12 @@ def _marks(frame: FrameType, names: Set[str]) -> dict[str, _Mark]:
     }
 
 
+def _writes(frame: FrameType, names: Set[str]) -> dict[str, int]:
+    """Count the writes to each tensor, which show a write of equal values too."""
+    found = _read(frame, names).items()
+    return {name: version_of(value) for name, value in found if isinstance(value, torch.Tensor)}
+
+
 class Variables:
     """Watches the script's variables in its loops over one draw's parts, and keeps no reference to them."""
 
@@ -175,7 +182,7 @@ class Variables:
         contents: defaultdict[str, set[object]] = defaultdict(set)
         after: dict[str, _Mark] = {}
         for part, batch in parts:
-            earlier = after
+            earlier, writes = after, _writes(frame, carried)
             before = _marks(frame, loop.sums.keys())
             yield batch
             if part.is_trial:
@@ -189,7 +196,7 @@ class Variables:
             for name, found in _marks(frame, outputs | carried).items():
                 if name in outputs:
                     contents[name].add(found[1])
-                elif found == self._left[name]:
+                elif found == self._left[name] and writes.get(name) == _writes(frame, {name}).get(name):
                     self._planned.object_to(_CARRIES % (name, path, loop.inputs[name]))
         # A tensor that is equal for all parts, such as a GAN's labels, serves them all.
         self._left |= _marks(frame, {name for name, sums in contents.items() if len(sums) > 1})
