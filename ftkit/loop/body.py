@@ -4,7 +4,7 @@ Most scripts change those objects after `optimizer.step()`, so they are copied o
 Some change them earlier in the step, as with a momentum encoder. A *probe* finds those entries, by watching
 everything in a step whose count is a power of two. They are then copied at the start of every step. A change
 that a probe sees for the first time is not undone, because it may be an initialization that the script makes
-once.
+once. The repeat of a failed step is a probe too, and shows a change that has begun since the last one.
 
 Some tensors get only a sketch, because a copy would take too long: the large weights that the script is not
 known to write to, and whatever exceeds both limits at the start of a step. If a failed step has changed one
@@ -90,6 +90,8 @@ class Body(Feature):
         self._parts = parts
         self._count = 0
         self._is_open = False
+        self._has_failed_unseen = self._is_repeat = False
+        """Whether the latest body has failed without a probe, and whether the running one repeats it."""
         self._early: dict[_Key, _Entry] = {}
         """The entries that the script changes before the vote."""
         self._written: set[_Key] = set()
@@ -106,12 +108,15 @@ class Body(Feature):
     @property
     def _is_probe(self) -> bool:
         """A probe waits for the device. A single replica needs none, because no peer can fail its steps."""
-        return self._is_open and self._count.bit_count() == 1 and self._step.refusals.has_several_replicas
+        is_due = self._is_repeat or self._count.bit_count() == 1
+        return self._is_open and is_due and self._step.refusals.has_several_replicas
 
     def begin(self) -> None:
         """Begin a body. The script may have to repeat it, so nothing in it is final until its commit."""
         self.end()
         self._is_open = True
+        self._is_repeat = self._has_failed_unseen
+        self._has_failed_unseen = False
         self._count += 1
         features = self._step.quorums.features
         if features.using(Feature.on_abort)[-1] is not self:  # A copy must include what the others undo.
@@ -159,17 +164,21 @@ class Body(Feature):
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Do not take a received state for the script's work."""
+        self._has_failed_unseen = False
         self._start = []
         self._probed = []
         self._update = []
 
     def on_vote(self) -> None:
         """Learn from a probe what the script changes before the vote."""
-        self._early.update((kept.entry.key, kept.entry) for kept in self._probed if kept.has_changed())
+        for entry in (kept.entry for kept in self._probed if kept.has_changed()):
+            if self._is_repeat and entry.key not in self._early:
+                self._step.abandon_state(_SPOILED % entry.key[1])
+            self._early[entry.key] = entry
 
     def on_commit(self) -> None:
         """Keep what the body has done."""
-        was_probe = self._is_probe
+        was_probe = self._is_probe and not self._is_repeat
         self.end()
         if was_probe and self._has_rest:
             self._update = [_Kept(one, one.save(), None) for one, is_large in self._entries() if is_large]
@@ -178,7 +187,9 @@ class Body(Feature):
 
     def on_abort(self) -> None:
         """Copy the objects before the rest of the body runs."""
-        if self._probed and self._step.has_error and not self._step.rank.error_is_own:
+        is_lost = self._is_open and self._step.has_error and not self._step.rank.error_is_own
+        self._has_failed_unseen |= is_lost and not self._is_probe
+        if self._probed and is_lost:
             for key in self._early.keys() - {kept.entry.key for kept in self._start}:
                 self._step.abandon_state(_SPOILED % key[1])
         if not self._has_rest:

@@ -9,7 +9,7 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
 import ftkit
-from ftkit.errors import FtkitError
+from ftkit.errors import FtkitError, GroupError
 from ftkit.loop import body
 from ftkit.runtime.step.refusals import Refusals
 
@@ -97,13 +97,14 @@ class Script:
     def plain(self, change, is_early):
         return self.run(self.net, self.optimizer, [*ROWS.split(4)] * 2, change, is_early)
 
-    def with_faults(self, change, is_early, fails, loop="epochs"):
+    def with_faults(self, change, is_early, fails, loop="epochs", *, by_a_peer=False):
         fails = list(fails)
 
         def fail():
             if manager.current_step() in fails:
                 fails.remove(manager.current_step())
-                manager.report_error(RuntimeError("a peer has died"))
+                report = manager._engine.step.quorums.fail if by_a_peer else manager.report_error
+                report(GroupError("a peer has died"))
 
         with ftkit.Manager(alone=True, state={"average": self.average, "queue": self.queue}) as manager:
             model, optimizer = ftkit.prepare(manager, self.net, self.optimizer)
@@ -173,6 +174,24 @@ def test_a_replica_gives_up_a_state_that_it_cannot_restore(monkeypatch):
     monkeypatch.setattr(body, "HOST_BYTES", 0)
     with pytest.raises(FtkitError, match="must restart"):
         Script().with_faults(follow, True, [4])
+
+
+def from_the_fifth_batch(change):
+    def late(script, batch):
+        script.has_begun = getattr(script, "has_begun", False) or batch.equal(ROWS.split(4)[4])
+        if script.has_begun:
+            change(script, batch)
+
+    return late
+
+
+@pytest.mark.parametrize("change", ["teacher", "queue", "decay"])
+def test_an_early_change_that_begins_between_two_probes_is_never_applied_twice(change):
+    late = from_the_fifth_batch(CHANGES[change])
+    with pytest.raises(FtkitError, match="must restart"):
+        Script().with_faults(late, True, [5], by_a_peer=True)
+    found = Script().with_faults(late, True, [2, 9], by_a_peer=True)
+    torch.testing.assert_close(found, Script().plain(late, True), rtol=0, atol=0)
 
 
 def test_a_healthy_step_copies_nothing_after_the_probes(monkeypatch):
