@@ -6,7 +6,8 @@ loads the state before its loop, so it runs the first half of that iteration a s
 the step twice.
 
 Its first inner step is therefore a *dry run*, whose update sees no gradients. When the script reaches the
-point at which the state was saved, ftkit loads all values other than tensors again.
+point at which the state was saved, ftkit restores the objects in `state`. If the script has callbacks
+instead, ftkit loads all values other than tensors again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
 
@@ -18,10 +19,11 @@ from __future__ import annotations
 import copy
 import enum
 import logging
+import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -29,10 +31,12 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from ftkit.loop.savepoint import Savepoint
 from ftkit.process.changes import Patch
 from ftkit.runtime.drivers.peers import Peers
-from ftkit.runtime.state.objects import load_object
-from ftkit.runtime.state.tree import map_leaves, tensors_in
+from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.objects import load_object, save_object
+from ftkit.runtime.state.tree import map_leaves, memory_of, tensors_in
 from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
@@ -41,7 +45,7 @@ _TENSOR = torch.empty(0, device="cpu")
 """Stands for a tensor in a copy of the state that must not keep the tensor's memory."""
 
 TENSOR_HOLDERS = (torch.nn.Module, Optimizer, DataLoader)
-"""The objects that are loaded only once."""
+"""The objects that need no dry run to catch up."""
 
 
 class LoopPoint(enum.IntEnum):
@@ -62,6 +66,7 @@ class _Pending(NamedTuple):
     values: Any
     options: list[dict[str, Any]]
     """The hyperparameters of each parameter group, from which a scheduler may compute the next ones."""
+    objects: Savepoint
 
 
 class ScriptState:
@@ -79,6 +84,7 @@ class ScriptState:
         """`since` returns the number of inner steps that count towards the job's next round."""
         self._after_reload = after_reload
         self._peers = peers
+        self._model = model
         self.sharded: list[torch.Tensor] = []
         """One DTensor of each sharding that the model and the state are known to have."""
         self.learn(list(model.parameters()))
@@ -169,8 +175,21 @@ class ScriptState:
                 group["lr"] = rate
         if is_elsewhere:
             options = [{**group, "params": None} for group in groups_of(self._optimizers)]
-            self._pending = _Pending(point, values, copy.deepcopy(options))
+            self._pending = _Pending(point, values, copy.deepcopy(options), self._copy_objects())
         return lent.get("since")
+
+    def _copy_objects(self) -> Savepoint:
+        """Copy the objects in `state`. The trained weights are left out, because a round may replace them."""
+        trained = {*map(memory_of, plain_tensors(self._model.parameters()))}
+        found = Savepoint(on_host=True)
+        for item in self._peers.objects.values():
+            if isinstance(item, Optimizer | DataLoader):
+                continue
+            state = save_object(item)
+            has_weights = not trained.isdisjoint(map(memory_of, plain_tensors(tensors_in(state))))
+            if not (has_weights and isinstance(item, torch.nn.Module)):
+                found.add(state, partial(load_object, item), below=0 if has_weights else math.inf)
+        return found
 
     def reach(self, point: LoopPoint) -> bool:
         """If the loaded state was saved at this point, undo the changes since the load and return True."""
@@ -185,9 +204,7 @@ class ScriptState:
         if not self._peers.objects:
             with _keeping_loaders():
                 self._peers.load_inner(state, "a peer or the checkpoint")
-        for name, item in self._peers.objects.items():
-            if not isinstance(item, TENSOR_HOLDERS):
-                load_object(item, state[name])
+        pending.objects.restore()
         for group, options in zip(groups_of(self._optimizers), pending.options, strict=False):
             group.update(options, params=group["params"])
         self._after_reload()

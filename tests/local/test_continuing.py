@@ -258,3 +258,26 @@ def test_a_resume_takes_an_accepted_rate_and_keeps_how_far_the_loop_has_lowered_
     expected = [rate * 0.9 ** (4 * number) for number, rate in enumerate(rates, 1)]
     assert [*map(last_rate, rates)] == pytest.approx(expected)
     assert "overrides" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_a_dry_run_does_not_move_a_tensor_that_the_loop_changes_before_the_update(
+    replicas: Replicas, job: str, tmp_path: Path
+) -> None:
+    def fn(manager: ftkit.Manager, crashes_at: int = 0) -> list[float]:
+        teacher, totals = nn.Linear(1, 1, bias=False), {"seen": torch.zeros(()), "new": torch.zeros(())}
+        nn.init.zeros_(teacher.weight)
+        script = Script(manager, "tail", teacher=teacher, totals=totals)
+        with ftkit.DiLoCo(manager, script.model, script.inner, sync_every=4):
+            for batch in ftkit.DataLoader(manager, range(40), 2, epochs=1):
+                teacher.weight.data += 1
+                totals["seen"] += 1
+                totals["new"] = totals["new"] + 1
+                if script.step(batch)[0] == crashes_at:
+                    crash_once_saved(tmp_path)
+        return [teacher.weight.item(), *map(float, totals.values())]
+
+    saves = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 3, "job": job, "accept_changes": True}
+    with pytest.raises(Crash):
+        replicas(1, lambda manager, _: fn(manager, 9), **saves)
+    assert replicas(1, lambda manager, _: fn(manager), **saves) == [[20, 20, 20]]
