@@ -53,6 +53,7 @@ NAMES = {
         ".distributed:ProcessGroupGloo._Options": "_devices _threads _timeout",
         ".distributed.distributed_c10d:": "_WorldMeta _rank_not_in_group",
         ".distributed.tensor:DTensor": "_local_tensor",
+        ".distributed.tensor._random:": "OffsetBasedRNGTracker _rng_tracker",
         ".distributed.tensor._utils:": "compute_local_shape_and_global_offset",
         ".distributed.tensor.placement_types:": "_StridedShard",
         ".distributed.utils:": "_to_kwargs",

@@ -195,6 +195,25 @@ def test_the_parts_wait_for_a_reduction_that_fsdp2_has_left_running(tmp_path, et
             assert max(gaps) < 1e-4
 
 
+def draw_on_a_dtensor(place, settings):
+    """Return what the job's first part draws after a random operation on a DTensor."""
+    net = nn.Linear(4, 4).cuda()
+    shard(net, mesh=init_device_mesh("cuda", (2,)))
+    with hsdp_world.manager(settings, planned_world_size=2) as manager:
+        ftkit.replicate(manager, net)
+        _, loader = ftkit.prepare(manager, net, DataLoader(range(8)))
+        for _ in ftkit.parts(next(iter(loader))):
+            torch.rand_like(next(net.parameters()))
+            drawn = torch.rand(1, device="cuda").item()
+    return drawn
+
+
+def test_a_first_random_operation_on_a_dtensor_leaves_each_rank_the_seed_of_its_part(tmp_path, etcd_url):
+    with closing(hsdp_world.World(tmp_path, etcd_url, groups=1, ranks=2, device="cuda")) as world:
+        first, second = world.run(draw_on_a_dtensor)
+    assert first != second
+
+
 def test_each_gpu_of_a_model_gets_a_seed_for_each_batch():
     if torch.cuda.device_count() < 2:
         pytest.skip("needs two GPUs")

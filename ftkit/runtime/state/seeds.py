@@ -12,8 +12,10 @@ from typing import Any
 
 import torch
 import xxhash
+from torch.distributed.tensor import DTensor
 
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
+from ftkit.runtime.state.torch_inside import keep_generators_apart
 
 Generators = Mapping[str, RandomGenerator]
 
@@ -86,7 +88,10 @@ class JobSeed:
 
     def cover(self, parameters: Iterable[torch.Tensor]) -> None:
         """Seed the generator of each GPU that holds one of these parameters."""
-        self.gpus = [*dict.fromkeys(one.get_device() for one in parameters if one.is_cuda)]
+        on_gpus = [one for one in parameters if one.is_cuda]
+        self.gpus = [*dict.fromkeys(one.get_device() for one in on_gpus)]
+        for mesh in {one.device_mesh for one in on_gpus if isinstance(one, DTensor)}:
+            keep_generators_apart(mesh)  # A restarted replica would otherwise draw other numbers once.
 
     def own(self) -> bytes:
         """Return this process's proposal, which is the script's last seed before the first batch."""

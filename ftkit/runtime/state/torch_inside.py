@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 OUTSIDE = -1
@@ -166,6 +167,14 @@ def forbid_private_generators() -> None:
         has_compiled = dynamo is not None and dynamo.utils.counters["aot_autograd"]
         if has_compiled and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.compiler.reset()
+
+
+def keep_generators_apart(mesh: DeviceMesh) -> None:
+    """Keep the first random operation on a DTensor from giving rank 0's generator to all other ranks."""
+    from torch.distributed.tensor import _random
+
+    if _random._rng_tracker is None:
+        _random._rng_tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
 
 
 def is_taken_back(value: object) -> bool:
