@@ -62,7 +62,9 @@ settings, step = Settings.resolve(), 0
 if settings.token is None:
     sys.exit("set FTKIT_TOKEN to the same secret for all members")
 with (
-    HTTPTransport(token=settings.token, bind=settings.bind, advertise=settings.advertise) as transport,
+    HTTPTransport(
+        token=settings.token, hides_token=True, bind=settings.bind, advertise=settings.advertise
+    ) as transport,
     (ftkit.ProcessGroupNCCL if device == "cuda" else ftkit.ProcessGroupGloo)() as group,
     ftkit.Membership(name, {"url": transport.address}, job="gossip") as membership,
 ):

@@ -125,7 +125,7 @@ class HTTPTransport(Closing):
         self._stall_s = stall_s
         self._client_ssl = client_ssl
         self._min_rate = min_rate
-        self._hides_token = hides_token
+        self.hides_token = hides_token
         self._same_host = same_host
         self.answerers: list[Callable[[str], bytes]] = []
         """The functions that answer a peer's `ask`. They run on a server thread, and must return promptly."""
@@ -154,7 +154,7 @@ class HTTPTransport(Closing):
             board=self._board,
             token=self._token,
             substitute=lambda: (
-                token_for(self._token(), self.address) if hides_token and self._token() else ""
+                token_for(self._token(), self.address) if self.hides_token and self._token() else ""
             ),
             prove=lambda challenge: proof_of(self._token(), self.address, challenge),
             limits=limits or Limits(),
@@ -444,7 +444,7 @@ class HTTPTransport(Closing):
             stall_s=self._stall_s,
             check=check,
             fetch=fetch,
-            hides_token=self._hides_token,
+            hides_token=self.hides_token,
         )
 
     def _check_open(self) -> None:

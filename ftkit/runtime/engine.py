@@ -196,6 +196,8 @@ class Engine:
         is_ours = transport is None
         transport = transport or self._default_transport()
         opened.callback(transport.close)
+        if isinstance(transport, HTTPTransport):  # The script may have given it the job's token.
+            transport.hides_token = True
         self.bootstrap = Bootstrap(
             settings,
             self.mailbox,
@@ -386,7 +388,6 @@ class Engine:
         kind = DistributedTransport if self.settings.transport == "pg" else HTTPTransport
         return kind(
             token=self._job_token,
-            hides_token=True,
             bind=self.settings.bind,
             advertise=self.settings.advertise,
             same_host=self.settings.same_host,
