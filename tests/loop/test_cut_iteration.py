@@ -55,3 +55,23 @@ def test_a_resume_repeats_an_iteration_that_was_cut_short(num_models, update, tm
     with pytest.raises(ftkit.Left):
         train(update)
     assert train(None) == [84 / num_models] * num_models
+
+
+def test_a_bare_loop_saves_no_half_iteration(tmp_path, monkeypatch):
+    monkeypatch.setattr(rank, "ITERATION_S", 0.0)
+
+    def train(leaves_at):
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            turns = Turns(manager)
+            manager.join()
+            while manager.current_step() < 12:
+                for turn in range(2):
+                    turns.update(turn, torch.ones(1))
+                    if turns.num_updates == leaves_at:
+                        signal.raise_signal(signal.SIGTERM)
+                        wait_until(lambda: manager._engine.step.rank.leaving)
+        return turns.sums()
+
+    with pytest.raises(ftkit.Left):
+        train(7)
+    assert train(None) == [6, 6]

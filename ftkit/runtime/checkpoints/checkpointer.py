@@ -438,7 +438,8 @@ class Checkpointer(Feature):
             try:
                 has_state = rank.plan is not None and rank.held >= rank.plan.version and self._claim.token
                 # A resume could neither repeat such an iteration nor complete it.
-                is_half_done = rank.loop.is_intact and not (rank.loop.is_at_top or rank.loop.can_undo)
+                is_cut = rank.loop.is_intact or (reason is Reason.EXIT and self._quorums.departure.was_asked)
+                is_half_done = is_cut and not (rank.loop.is_at_top or rank.loop.can_undo)
                 is_unfit = (
                     not has_state or rank.version.step <= 0 or (is_half_done and reason is not Reason.FINAL)
                 )
