@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftkit.checkpoint.share import PRIVATE_BYTES
-from ftkit.checkpoint.torch_inside import version_of
 from ftkit.loop.small_state import is_scheduler
 from ftkit.preparation.attributes import LAYER
 from ftkit.preparation.torch_inside import map_instances, tensors_of
@@ -48,8 +48,7 @@ _OF_A_FRAMEWORK = {
 }
 _STATE = "state_dict()"
 _LONG = 100_000
-_LARGE_BYTES = 1 << 30
-"""A longer container or a larger tensor counts as unchanged while its length or version stays the same."""
+"""A longer container, such as a dataset, is hashed without a loop in Python."""
 _MOST_HOLDERS = 100_000
 
 
@@ -177,15 +176,21 @@ def _mark_of(value: Any) -> object:
     if not isinstance(value, _DATA):
         return id(value)
     if isinstance(value, _CONTAINERS) and len(value) > _LONG:
-        return id(value), len(value)
+        return _hash_of(value)
     try:
         tree, leaves = flatten(value)
     except UnsupportedState:
         return id(value), len(value) if isinstance(value, _CONTAINERS) else 0
-    tensors = (leaf.tensor for leaf in leaves)
-    return tree, [
-        (one.data_ptr(), version_of(one)) if one.nbytes > _LARGE_BYTES else checksum([one]) for one in tensors
-    ]
+    return tree, [checksum([leaf.tensor]) for leaf in leaves]
+
+
+def _hash_of(container: Collection[Any]) -> int:
+    """Hash a container's plain values, or else the identities of its items."""
+    items = [*container, *container.values()] if isinstance(container, dict) else [*container]
+    try:
+        return hash(msgspec.msgpack.encode(items))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return hash(tuple(map(id, items)))
 
 
 def _without_graphs(value: Any) -> Any:

@@ -83,3 +83,14 @@ def test_a_layer_sends_nothing_if_a_part_of_its_cache_cannot_be_sent():
     saved = source.watched()
     source.layer.cache, source.layer.lock = torch.ones(3), threading.Lock()
     assert saved.save() == []
+
+
+def test_an_edit_of_a_long_list_arrives_although_its_length_stays():
+    source, joiner = Model("source"), Model("joiner")
+    for model in (source, joiner):
+        model.losses = [0.0] * 100_001
+    saved, loaded = source.watched(), joiner.watched()
+    assert saved.save() == []
+    source.losses[7] = 0.5
+    loaded.load(saved.save(), torch.device("cpu"))
+    assert joiner.losses == source.losses
