@@ -312,13 +312,18 @@ class Manager:
         return self._engine.wrappers.allreduce(tensor, codec_of(should_quantize), average=average)
 
     def average_metrics(
-        self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False
+        self,
+        metrics: Mapping[str, float | torch.Tensor],
+        *,
+        weight: float | None = None,
+        by_all_ranks: bool = False,
     ) -> dict[str, float]:
         """Average a few numbers over the replicas, and return the same averages on every replica.
 
         All replicas must call this method at the same place in the script with the same names, either within
         a step or between steps. `weight` is the weight of this replica's numbers, such as its number of
-        samples. If all weights are zero, the averages are NaN. Before the first step, the call joins the job.
+        samples, and is 1 by default. If all weights are zero, the averages are NaN. Before the first step,
+        the call joins the job.
 
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
@@ -333,7 +338,9 @@ class Manager:
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         with self._driver.channel() as channel:
-            return channel.average(own, weight, by_all_ranks=by_all_ranks)
+            if weight is None:
+                self._engine.step.passes.planned.note_mean()
+            return channel.average(own, 1.0 if weight is None else weight, by_all_ranks=by_all_ranks)
 
     def barrier(self) -> None:
         """Wait until all ranks of all live replicas have made this call; it replaces `dist.barrier`.
@@ -1018,11 +1025,14 @@ def trains_locally(manager: Manager) -> bool:
 def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     """Return whether a framework's script should log and save in this process.
 
-    Before the join, the framework's rank is only an estimate from the replica's name. It counts for a replica
-    that starts into a running job, so that a restarted first replica creates its loggers again.
+    Before the join, the framework's rank is only an estimate from the replica's name. It counts for a restart
+    for which the job waits, so that the first replica creates its loggers again, as it does under torchrun.
+    If the job trains on, another replica is the writer, and may be using the files that a setup replaces.
     """
     driver = manager._driver
-    if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
+    planned = passes_of(manager).planned
+    is_known = driver.joined or driver.closed or manager.settings.group_rank
+    if is_known or (manager._meet().is_late and not (planned.shrinks or planned.takes_over)):
         is_main = has_rank_zero and not manager._standing.is_left_out()
         if not is_main:
             manager._engine.succession.note_answer(succeeds=False)

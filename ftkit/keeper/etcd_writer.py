@@ -94,10 +94,7 @@ class EtcdWriter:
         self._closed = False
         self._admission: Admission | None = None
         self._admitted_if: tuple[Unchanged, ...] = ()
-        """The etcd revision of the job's `config` key when this group's settings were compared with it.
-
-        The group's first registration succeeds only if the config is still at this revision.
-        """
+        """The keys that this group's admission has read. It registers only if they are unchanged."""
         self._own = _MemberKey()
         self._ticket_revision = 0
         self._held_with = 0

@@ -112,7 +112,7 @@ def place_of(manager: Manager) -> tuple[int, int]:
     """
     if manager.quorum_id:
         replica = adapter_interface(manager).participating_rank()
-        number = manager.num_participants()
+        number = len(manager.members())
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
         replica = int(digits[1]) if digits else 0

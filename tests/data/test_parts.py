@@ -182,13 +182,24 @@ def with_own_sum(manager, model, item):
     rescale(model, manager.planned_world_size / (mean * manager.num_participants()))
 
 
+def with_weighted_mean(manager, model, item):
+    """The weight is 1 whenever a rank has one part, and the mean is right all the same."""
+    count = num_parts = 0
+    for batch in ftkit.parts(item):
+        loss, number = per_positive(model, batch)
+        count += int(number)
+        num_parts += 1
+        loss.backward()
+    rescale(model, 1 / manager.average_metrics({"count": count / num_parts}, weight=num_parts)["count"])
+
+
 def rescale(model, factor):
     for parameter in model.parameters():
         parameter.grad.mul_(factor)
 
 
 @pytest.mark.parametrize("present", [1, 2])
-@pytest.mark.parametrize("passes", [with_sum_before, with_sum_after, with_own_sum])
+@pytest.mark.parametrize("passes", [with_sum_before, with_sum_after, with_own_sum, with_weighted_mean])
 def test_a_loss_per_token_equals_that_of_one_large_batch(replicas, present, passes):
     expected = network()
     start = copy.deepcopy(expected)
@@ -213,7 +224,7 @@ def test_a_loss_per_token_equals_that_of_one_large_batch(replicas, present, pass
         optimizer.step()
     for state, failures in found:
         assert_equal(state, expected.state_dict())
-        assert failures == ([0] if passes is with_own_sum and present == 2 else [])
+        assert failures == ([0] if passes in (with_own_sum, with_weighted_mean) and present == 2 else [])
 
 
 def test_a_sum_is_refused_where_it_would_miss_batches():

@@ -157,7 +157,7 @@ def _check_writers(job: Job) -> None:
         lives.append(Life(*place, one.notes("commit"), one.notes("write")))
     fresh_starts = {-1, *(n for n, fault in enumerate(spec.faults) if fault.hits_all or spec.replicas == 1)}
     times = [note["time"] for process in job.processes for note in process.notes("fault")]
-    by_name = spec.front in ("lightning", "fabric", "accelerate")
+    by_name = spec.front in ("lightning", "fabric", "accelerate") and (spec.has_default_plan or spec.waits)
     wrong = next(wrong_writes(lives, fresh_starts, times, ranks_by_name=by_name), None)
     _require(not wrong, f"writer: {wrong}")
 

@@ -37,7 +37,7 @@ def wrong_writes(
     """Describe each write that was another process's duty.
 
     All replicas have started together after the faults in `fresh_starts`. `faults` are the faults' times.
-    With `ranks_by_name`, a restarted `trainer-0` repeats rank 0's setup, as docs/lightning.md describes.
+    With `ranks_by_name`, the job may wait for a restarted `trainer-0`, which then repeats rank 0's setup.
     """
     for start in sorted({life.start for life in lives}):
         writers = [

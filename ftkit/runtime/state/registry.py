@@ -122,7 +122,6 @@ class StateRegistry:
         self.hyperparameters = Hyperparameters()
         self._saved_schedulers: Callable[[], Iterable[object]] = tuple
         self.tuning = Tuning()
-        """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self._postponing: list[Callable[[], bool]] = []
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""

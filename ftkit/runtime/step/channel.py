@@ -147,8 +147,6 @@ class Channel:
         tag = float(crc32("\n".join(names).encode()))
         # A replica without samples may report NaN.
         values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
-        if weight == 1:
-            self._step.passes.planned.note_mean()
         totals = self.totals(values, by_all_ranks=by_all_ranks)
         if by_all_ranks and (self._step.started or self._step.committing):
             totals = self._add_planes(totals, len(values))
