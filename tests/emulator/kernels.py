@@ -245,6 +245,9 @@ def lstm_cell(
 
 def install() -> None:
     """Replace the kernel of each operator that has one for CUDA."""
+    frames = torch._C._dynamo.eval_frame  # After a graph break, the compiler would trace the kernels' code.
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(run.__code__, frames._FrameExecStrategy(skip, skip))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns that kernels are replaced.
         for whole in {*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), "aten::copy_"}:
