@@ -80,9 +80,9 @@ def _measure_system(name: str, flags: Row, ddp: Call, args: Namespace, progress:
         step_s = found["step_p50_ms"] / 1e3
         job.journal.with_name(RELEASED).touch()
         calm_s = round(BLOCK * step_s, 1)
-        # The victim stays away for two steps, so that its imports do not slow down the step of the kill.
+        # The victim's imports must not slow down the step of the kill, which a plan repeats with two parts.
         run = replace(job, system=replace(system, cycle_s=step_s, lag_s=calm_s)).measure(
-            replace(schedule, return_after_s=2 * step_s), calm_s, progress
+            replace(schedule, return_after_s=3 * step_s), calm_s, progress
         )
         return {
             "ddp_step_ms": round(found["ddp_p50_ms"]),
@@ -142,6 +142,6 @@ def _lost_batches(steps: list[Commit], since: float, until: float, usual_s: floa
     lost = 0.0
     for before, step in pairwise(steps):
         if since < step.monotonic <= until:
-            trained = step.batches * min(1.0, (step.monotonic - before.monotonic) / usual_s)
+            trained = min(step.trained, step.batches * (step.monotonic - before.monotonic) / usual_s)
             lost += max(0.0, 2 * (step.monotonic - max(since, before.monotonic)) / usual_s - trained)
     return lost

@@ -71,6 +71,13 @@ def test_an_absent_replica_costs_its_share_of_the_time():
     assert (lost_s[0], lost_s[-1]) == pytest.approx((0.0, 1.0))
 
 
+def test_a_planned_step_counts_all_its_batches_however_few_replicas_have_run_them():
+    """Two replicas need 0.2 s for the three batches, so 3 s without the third cost 1.5 s."""
+    slow = [Commit(monotonic=15 + n / 5, step=150 + n, batches=2, plan=3) for n in range(1, 16)]
+    row, (kill,), _ = evaluate(slow + train(18.0, 166, 300, 3, pid=20))
+    assert (kill["lost_s"], row["absent_percent"]) == (1.5, 0)
+
+
 def test_steps_that_were_rolled_back_do_not_count():
     """A restart of 4 s that also discards 20 steps costs 6 s."""
     row, (kill,), _ = evaluate(train(19.0, 131, 300, 3, pid=20))
@@ -235,7 +242,7 @@ def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path):
     for row in rows.values():
         assert row["back_after_s"] > found["return_after_s"]
         assert row["nats_per_byte"] < 4.5, "the untrained model has a loss of more than 5.5"
-    assert rows["ftkit"]["absent_percent"] > 0 == rows["torchrun"]["absent_percent"]
+        assert (row["absent_percent"] > 0) == (row["system"] == "torchft"), "only its batch shrinks"
     assert rows["torchrun"]["pause_s"] > found["return_after_s"]
     assert "torchrun, preloaded imports" in (tmp_path / "chart.svg").read_text()
     assert not processes("environ", str(folder))

@@ -57,6 +57,12 @@ def test_a_short_step_of_a_join_loses_more_if_the_joiner_adds_no_batch_to_it():
     assert models._lost_batches(commits, 0.0, 2.8, 1.0) == pytest.approx(3.6 - 1)
 
 
+@pytest.mark.parametrize(("step_s", "lost"), [(3.0, 6 - 2), (1.5, 3 - 1.5)])
+def test_a_survivor_with_a_plan_trains_both_batches_but_at_most_at_its_usual_speed(step_s, lost):
+    commits = [Commit(monotonic=n * step_s, step=n, batches=1, plan=2) for n in range(2)]
+    assert models._lost_batches(commits, 0.0, step_s, 1.0) == lost
+
+
 def test_a_machine_that_slows_down_between_two_kills_gives_the_same_ratios():
     found = models.evaluate(run_of((1.0, 2.0, 3.0), (4.0, 8.0, 12.0)))
     assert (found["kill_over_usual"], found["join_over_usual"]) == ([2.0] * 3, [3.0] * 3)

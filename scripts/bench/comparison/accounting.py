@@ -1,7 +1,7 @@
 """Compute a run's throughput from its logs, counting only the steps that were not rolled back.
 
 This module calls those steps "useful". The same functions evaluate ftkit, torchft and torchrun. A batch is
-the work of one replica in one step.
+the work of one replica in a step of the full job.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     batches: int
     """The number of replicas whose gradients the step has used."""
+    plan: int = 0
+    """The number of batches that those replicas have divided, or 0 if each has had one."""
     replica: int = msgspec.field(default=0, name="number")
     pid: int = 0
     built_at: float = 0.0
@@ -34,6 +36,11 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     """In the replay of a trace, the nodes whose gradients the step has used."""
     samples: tuple[int, ...] = ()
     """The samples of those nodes. If the job keeps its batch, one number stands for all of a step."""
+
+    @property
+    def trained(self) -> int:
+        """The number of batches that the step has trained on."""
+        return self.plan or self.batches
 
 
 def read_commits(journal: Path) -> list[Commit]:
@@ -67,7 +74,7 @@ class KeptSteps:
 
         Steps that were rolled back do not count. A step in progress counts as a fraction.
         """
-        totals = list(itertools.accumulate(step.batches for step in self.steps))
+        totals = list(itertools.accumulate(step.trained for step in self.steps))
         found: list[float] = np.interp(times, [step.monotonic for step in self.steps], totals).tolist()
         return found
 
@@ -96,7 +103,7 @@ class KeptSteps:
 
     def missing_batches(self, since: float, until: float) -> int:
         """Return how many batches were lost between two times because steps ran with fewer replicas."""
-        return sum(self.groups - step.batches for step in self.steps if since < step.monotonic <= until)
+        return sum(self.groups - step.trained for step in self.steps if since < step.monotonic <= until)
 
     def longest_pause_s(self, since: float, until: float) -> float:
         """Return the longest pause in training that overlaps the period from `since` to `until`.

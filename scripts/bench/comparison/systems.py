@@ -39,6 +39,12 @@ FORKING = ("--start-method=fork", "--run-path")
 """The flags with which torchrun forks each worker from its agent, so that the worker inherits the imports."""
 SHARED = "scripts.bench.workloads.padded,scripts.bench.trainers.base"
 """The modules that the scripts of all systems import."""
+LATE_IMPORTS = (
+    "ftkit.preparation.prepare",
+    "torch.distributed.pipelining",
+    "cryptography.hazmat.primitives.ciphers.aead",
+)
+"""The modules that ftkit imports only in a script's setup."""
 PRELOADED = f"torch._dynamo, {SHARED}"
 """The modules that torchrun's agent imports before it forks workers, so that restarts skip these imports.
 
@@ -111,24 +117,27 @@ def label(system: str, variant: str, best: str = "preloaded imports") -> str:
 
 
 def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
-    """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
+    """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`.
+
+    The plan has one batch for each replica, so a step has the same batches as under the other systems.
+    """
     has_standby = not variant
     flags = [
         "--healthy-after=0",  # The kills follow each other so closely that they look like a crash loop.
         "--no-same-host",  # The other systems send their state through sockets too.
         *(() if variant == "default" else FTKIT),
-        *([f"--standby={SHARED},ftkit.data.samples.loader"] if has_standby else []),
+        *([f"--standby={SHARED},{','.join(LATE_IMPORTS)}"] if has_standby else []),
     ]
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
         launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
-        words = script("with_ftkit", **workload)
+        words = script("with_plan", **workload, plan=schedule.groups)
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *words]
 
     return System(
         label=label("ftkit", variant, "standby"),
-        settings={"launch": " ".join(flags)},
+        settings={"launch": " ".join(flags), "planned_world_size": schedule.groups},
         coordinator=None,
         replica=replica,
         cycle_s=period_s,

@@ -14,16 +14,14 @@ import time
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
-from torch.utils.data import DataLoader
-
-import ftkit
 from ftkit.groups.torch_inside import TCPStore
 from ftkit.runtime.telemetry import TimelineEvent
 from scripts.bench.comparison import forked_keeper, slow_link
 from scripts.bench.trainers.base import read_flags
 from scripts.bench.trainers.with_ftkit import WithFtkit
+from scripts.bench.trainers.with_plan import WithPlan
 from scripts.bench.trainers.with_torchft import WithTorchft
 from scripts.bench.trainers.with_torchrun import WithTorchrun
 from scripts.bench.workloads.counted import log_span
@@ -48,22 +46,12 @@ class Ftkit(WithFtkit):
             log_span(self.flags, "failure", event.monotonic)
 
 
-class PlannedFtkit(Ftkit):
-    """A node with `planned_world_size`, and with the loop that the README recommends."""
+class PlannedFtkit(Ftkit, WithPlan):
+    """The same node with a plan."""
 
-    def wrap(self) -> None:
-        """Prepare the model, the optimizer, and a loader that no replay reads to its end."""
-        self.manager = ftkit.Manager(**self.flags.manager_options, planned_world_size=self.flags.plan)
-        loader: Any = DataLoader(cast("Any", range(1 << 24)))
-        self.model, self.optimizer, loader = ftkit.prepare(self.manager, self.model, self.optimizer, loader)
-        self._batches = iter(loader)
-
-    def train(self) -> None:
-        """Train on this node's parts of the next step."""
-        batch = self.batch()
-        self.optimizer.zero_grad()
-        self.work.accumulate(self.model, map(int, ftkit.parts(batch)))
-        self.optimizer.step()
+    def run_passes(self, parts: Iterator[Any]) -> None:
+        """Let the workload run all parts, because it logs them as one span."""
+        self.work.accumulate(self.model, map(int, parts))
 
 
 class Torchft(WithTorchft):

@@ -89,7 +89,8 @@ class WithLightning(Trainer):
         """Fit with Lightning's strategy, and then with ftkit's as a new job of that name."""
         # All DDP fits share the first one's process group. ftkit does not use it in a replica of one rank.
         plain = DDPStrategy(cluster_environment=_Place(self.flags.number, port), process_group_backend="gloo")
-        return [fit(one, groups=self.flags.groups, steps=steps) for one in (plain, FtkitStrategy(job=job))]
+        planned = FtkitStrategy(job=job, planned_world_size=self.flags.groups)
+        return [fit(one, groups=self.flags.groups, steps=steps) for one in (plain, planned)]
 
 
 if __name__ == "__main__":
