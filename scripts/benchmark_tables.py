@@ -90,6 +90,12 @@ def _lost_time_of(system: str, figure: str = "lost_s") -> Callable[[Any], Any]:
     }
 
 
+def _restarting(system: str, restart_s: int) -> Callable[[Any], Any]:
+    return lambda results: next(
+        row for row in results["rows"] if (row["system"], row["restart_s"]) == (system, restart_s)
+    )
+
+
 def _ranged(name: str, digits: int = 2) -> str:
     """Return the format string for a result that holds a median, a minimum and a maximum."""
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
@@ -112,11 +118,18 @@ _WITH_ALL = f"{_OF_KILLS} --systems {','.join(_PLANS)}"
 _TOTALS = {
     "Time lost, s": "{lost_s:,.0f}",
     "Time lost over torchft's": "{ratio:.2f}",
-    "Usual step with 32 nodes, ms": "{step_ms:,}",
+    "Usual step with 32 nodes, ms": "{step_ms:,.0f}",
     "A node's CPU time in it, ms": "{step_cpu_ms:.1f}",
     "Overhead, s": "{overhead_s:,.0f} ± {overhead_margin_s:,.0f}",
     "Total, s": "{total_s:,.0f}",
     "Total over torchft's": "{total_ratio:.2f}",
+}
+_MODELLED = {"ftkit-plan8": "ftkit", "torchrun-plan8": "torchrun", "torchft": "torchft"}
+_PARTS = {
+    "Time lost in faults, s": "lost_s",
+    "Overhead, s": "overhead_s",
+    "Idle passes, s": "idle_s",
+    "Total, s": "total_s",
 }
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
@@ -157,6 +170,31 @@ TABLES = {
             "The final model depends on the faults": "{depends}",
         },
         {name: Row(label, pick=_of_plan(name)) for name, label in _PLANS.items()},
+    ),
+    "separate": Table(
+        "python scripts/trace_model.py calculate build/p3-trace.csv",
+        "Calculated",
+        {
+            **{head: f"{{{name}:,.0f}}" for head, name in _PARTS.items()},
+            "Total over torchrun's": "{over_torchrun:.2f}",
+            "The same without idle passes": "{without_idle_over_torchrun:.2f}",
+        },
+        {
+            f"{restart_s}/{name}": Row(
+                f"{label}, restarts of {restart_s} s", "", _restarting(name, restart_s)
+            )
+            for restart_s in (5, 15, 60)
+            for name, label in _MODELLED.items()
+        },
+    ),
+    "checked": Table(
+        "python scripts/trace_model.py check build/piece.csv --nodes 5",
+        "Calculated / measured",
+        {
+            **{head: f"{{calculated_{name}:,.0f}} / {{{name}:,.0f}}" for head, name in _PARTS.items()},
+            "Error of the total": "{deviation:+.0%}",
+        },
+        {name: Row(label, pick=_where("rows", "system", name)) for name, label in _MODELLED.items()},
     ),
     "parts": Table(
         "python scripts/parts.py",

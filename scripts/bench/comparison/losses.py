@@ -155,7 +155,7 @@ def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list
     samples = [sample for step in steps for sample in step.samples]
     num_wrong = miscounted(samples) * (recording.plan or 1) if samples else UNCOUNTED
     row = {
-        "step_ms": round(1e3 * usual_s[most]),
+        "step_ms": round(1e3 * usual_s[most], 1),
         "step_cpu_ms": _step_cpu_ms(recording.rests.get(most, []), usual_s[most] / most),
         "calm_steps": sum(map(len, calm_s.values())),
         **total,

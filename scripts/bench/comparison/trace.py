@@ -83,6 +83,11 @@ def available_s(periods: Sequence[Period]) -> float:
     return sum(len(period.nodes) * period.seconds for period in periods) + floor_s(periods)
 
 
+def between_changes_s(periods: Sequence[Period]) -> float:
+    """Return the mean time for which the nodes stay the same."""
+    return sum(period.seconds for period in periods) / len({period.nodes for period in periods})
+
+
 def floor_s(periods: Sequence[Period]) -> float:
     """Return the machine time that every system loses, because new nodes have to start."""
     return sum(period.num_starting * period.seconds for period in periods)

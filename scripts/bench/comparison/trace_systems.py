@@ -28,14 +28,12 @@ from dataclasses import dataclass
 
 from ftkit.core.notice import EXIT_S
 from scripts.bench.comparison import forked_keeper, forks, systems
-from scripts.bench.comparison.trace import START_S, Period
+from scripts.bench.comparison.trace import START_S, Period, between_changes_s
 from scripts.bench.figures import Row, write_flags
 from scripts.bench.harness import OVER_SOCKETS, script
 
 TRAINER = "scripts.bench.trainers.replayed"
 AGENT = "scripts.bench.comparison.agent"
-LATE_IMPORTS = ("torch.distributed.pipelining", "cryptography.hazmat.primitives.ciphers.aead")
-"""The modules that ftkit imports only in a script's setup."""
 FTKIT = {"lease_ttl": 2, "suspect_grace": 0.05, "rehearse": False, "outage_grace": 3, "takeover_after": 4}
 """The best settings of ftkit. The script does not compile, so a rehearsal cannot pay."""
 GLOO_TIMEOUT_S = 1.0
@@ -77,8 +75,7 @@ def describe(name: str, periods: Sequence[Period], port: int, workload: Row) -> 
     system, _, variant = name.partition("-")
     plan = int(variant.removeprefix("plan")) * workload["groups"] if variant.startswith("plan") else 0
     period_s = workload["period_ms"] / 1e3
-    between_s = sum(period.seconds for period in periods) / len({period.nodes for period in periods})
-    every = systems.steps_between_saves(workload["state_mib"], between_s, period_s)
+    every = systems.steps_between_saves(workload["state_mib"], between_changes_s(periods), period_s)
     pairs = itertools.pairwise(periods)
     if system != "torchrun" and all(before.nodes & period.nodes for before, period in pairs):
         every = 0
@@ -119,7 +116,7 @@ def _ftkit(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     return {
         "settings": own | settings,
         "coordinator": None,
-        "replica": _forks("ftkit.preparation.prepare", "ftkit.data.samples.loader", *LATE_IMPORTS),
+        "replica": _forks("ftkit.data.samples.loader", *systems.LATE_IMPORTS),
         "node": node,
         "forgets_s": 17.0 if is_tuned else 107.0,
         "notice_s": notice_s,
