@@ -21,7 +21,7 @@ from ftkit.data.proxy import LoaderProxy, length_of, patched
 from ftkit.lightning import lightning_inside as inside
 from ftkit.manager import Manager
 from ftkit.preparation.evaluation.division import DividedPass
-from ftkit.preparation.evaluation.effects import effects_on
+from ftkit.preparation.evaluation.effects import MOST_VALUES, effects_on
 from ftkit.preparation.torch_inside import map_instances
 
 _METRIC = b"\0ftkit metric\0"
@@ -148,7 +148,7 @@ class Validations:
         roots = [module, trainer.datamodule, *trainer.callbacks, self._num_computes]
         # A layer may count its calls. That matters only if the script has a hook that can report the number.
         uncounted = () if has_hooks else [*module.modules()][1:]
-        return effects_on(roots, skipped=self._metrics.values(), uncounted=uncounted)
+        return effects_on(roots, skipped=self._metrics.values(), uncounted=uncounted, most=MOST_VALUES)
 
     def _record(self, batch: Any, position: int, number: int) -> list[Any] | None:
         """Run one step, and return its calls. The result is None if the step needs the earlier batches."""

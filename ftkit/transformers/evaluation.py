@@ -17,7 +17,7 @@ from transformers import Trainer
 from ftkit.data.proxy import LoaderProxy, inner_loader, patched
 from ftkit.manager import Manager
 from ftkit.preparation.evaluation.division import DividedPass
-from ftkit.preparation.evaluation.effects import effects_on
+from ftkit.preparation.evaluation.effects import MOST_VALUES, effects_on
 
 
 class _Outputs(LoaderProxy):
@@ -133,4 +133,5 @@ class Evaluations:
         owners = [trainer, *trainer.callback_handler.callbacks]
         is_stock = all(type(one).__module__.startswith(("transformers.", "ftkit.")) for one in owners)
         uncounted = trainer.model.modules() if is_stock and trainer.compute_metrics is None else ()
-        return effects_on([trainer], uncounted=uncounted)
+        datasets = trainer.train_dataset, trainer.eval_dataset  # They may be long lists.
+        return effects_on([trainer], skipped=datasets, uncounted=uncounted, most=MOST_VALUES)
