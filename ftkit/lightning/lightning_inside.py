@@ -6,6 +6,7 @@ The other modules use them only through this one, apart from the members that a 
 
 from __future__ import annotations
 
+import copy
 import importlib
 import logging
 from collections import OrderedDict
@@ -251,18 +252,28 @@ def transfer(trainer: Any, batch: Any, number: int = 0) -> Any:
     return trainer.strategy.batch_to_device(batch, dataloader_idx=number)
 
 
-def validation_loaders(trainer: Any) -> Any:
-    """Return the `CombinedLoader` of a fit's validation, or None unless it reads one loader at a time."""
-    combined = trainer.fit_loop.epoch_loop.val_loop._combined_loader
+def evaluation_loaders(loop: Any) -> Any:
+    """Return the `CombinedLoader` of an evaluation's loop, or None unless it reads one loader at a time."""
+    combined = loop._combined_loader
     return combined if combined._mode == "sequential" else None
 
 
-def run_validation_step(trainer: Any, step: Callable[..., Any], batch: Any, index: int, number: int) -> None:
-    """Call `step` with the arguments of `validation_step` for a batch of the loader `number`."""
-    loop = trainer.fit_loop.epoch_loop.val_loop
+def without_index_tracking(loader: Any) -> Any:
+    """Return a prediction's loader without the batch sampler that records indices for prediction writers."""
+    sampler = getattr(loader, "batch_sampler", None)
+    if type(sampler).__name__ == "_IndexBatchSamplerWrapper":
+        loader = copy.copy(loader)
+        vars(loader)["batch_sampler"] = vars(sampler)["_batch_sampler"]
+    return loader
+
+
+def run_evaluation_step(
+    loop: Any, name: str, step: Callable[..., Any], batch: Any, index: int, number: int
+) -> Any:
+    """Call `step` with the arguments of the module's method `name` for a batch of the loader `number`."""
     arguments = loop._build_kwargs(batch, index, number if loop.num_dataloaders > 1 else None)
-    with patched(trainer.lightning_module, _current_fx_name="validation_step"):
-        step(*loop._build_step_args_from_hook_kwargs(arguments, "validation_step"))
+    with patched(loop.trainer.lightning_module, _current_fx_name=name):
+        return step(*loop._build_step_args_from_hook_kwargs(arguments, name))
 
 
 # -- repeating a step ----------------------------------------------------------------------------------

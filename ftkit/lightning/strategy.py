@@ -8,6 +8,8 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
+import torch.distributed as dist
+
 from ftkit import migrations
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
@@ -25,8 +27,11 @@ from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.progress import reach_of
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.lightning.validation import Evaluated, Validations
+from ftkit.lightning.validation import Evaluated, LoopRun, run_or_replay
 from ftkit.manager import Manager, adapter_interface, loops_of, state_of
+from ftkit.preparation.evaluation.division import DividedPass
+from ftkit.preparation.evaluation.relay import Relay, open_relay
+from ftkit.preparation.evaluation.relayed import RelayedPass
 from ftkit.preparation.logged import GOODPUT, REPLICAS
 from ftkit.preparation.numbers import gather
 from ftkit.preparation.prepared import is_sharded, place_to_save
@@ -61,6 +66,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         """Whether this replica has begun a step of the running fit."""
         self._replica: Replica | None = None
         self._metrics: SharedMetrics | None = None
+        self._relay: Relay | None = None
+        """Reaches the processes that have finished the last fit together with this one."""
         self._handlers: dict[int, Any] = {}
         self._until_teardown = ExitStack()
         self._reset_steps()
@@ -114,6 +121,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
 
     def _create_manager(self) -> None:
         self._num_fits += 1
+        self._relay = None
         trainer = self._trainer
         given = settings_of_training(self._options.manager, self._num_fits)
         before = None if self.manager is None else self.manager.state_dict()
@@ -164,7 +172,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         loop = trainer.fit_loop.epoch_loop.val_loop
         if not self.shards:
             self._until_teardown.enter_context(
-                patched(loop, reset=partial(self._reset_validation, loop.reset))
+                patched(loop, reset=partial(self._reset_validation, loop, loop.reset))
             )
         validate = partial(self._shared.validated.validate, loop.run)
         self._until_teardown.enter_context(patched(loop, run=validate))
@@ -218,6 +226,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
                 self.model = self._layer_sync.apply(self.model)
         super().setup(trainer)
         if manager is None:
+            self._divide_after_fit(trainer)
             return
         assert len(self.states) == len(self.optimizers), "wrapping an optimizer declares it to the manager"
         self._replica = replicate(manager, self.lightning_module, **self._options.ddp)
@@ -288,14 +297,32 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self._shared.follow()
         self._update_rank()
 
-    def _reset_validation(self, reset: Callable[[], None]) -> None:
+    def _reset_validation(self, loop: Any, reset: Callable[[], None]) -> None:
         """Begin a validation, which the replicas may divide if this one can reach them."""
         if (manager := self._reachable) is None:
             return reset()
         step = super().validation_step
-        return Validations(
-            manager, self._trainer, step=step, pause=self._pause_validation, regroup=self._update_rank
+        create_pass = partial(DividedPass, manager)
+        return LoopRun(
+            loop,
+            "validation",
+            create_pass,
+            step=step,
+            pause=self._pause_validation,
+            regroup=self._update_rank,
         ).reset(reset)
+
+    def _divide_after_fit(self, trainer: Any) -> None:
+        """Divide the script's call of `validate`, `test` or `predict` among the processes that make it."""
+        # With the script's own process group, a step may run a collective that needs all of its ranks.
+        if self._relay is None or (dist.is_initialized() and dist.get_world_size() > 1):
+            return
+        call = trainer.state.fn.value
+        stage = "validation" if call == "validate" else call
+        loop = getattr(trainer, f"{call}_loop")
+        create_pass = partial(RelayedPass, self._relay, self.lightning_module)
+        run = LoopRun(loop, stage, create_pass, step=getattr(super(), f"{stage}_step"))
+        self._until_teardown.enter_context(patched(loop, reset=partial(run.reset, loop.reset)))
 
     def _pause_validation(self) -> None:
         if self.manager is not None:
@@ -308,9 +335,15 @@ class ReplicaStrategy(Steps, StrategyCollectives):
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step. A replica that has been asked to leave may first write a checkpoint."""
         self._pause_validation()
-        if args and isinstance(args[0], Evaluated):
-            return args[0].replay()
-        return super().validation_step(*args, **kwargs)
+        return run_or_replay(super().validation_step, *args, **kwargs)
+
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a test step, unless a replica has already evaluated its batch."""
+        return run_or_replay(super().test_step, *args, **kwargs)
+
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a batch's prediction, which a replica may already have computed."""
+        return run_or_replay(super().predict_step, *args, **kwargs)
 
     def on_train_end(self) -> None:
         """Wait until the replica that writes checkpoints has finished.
@@ -320,6 +353,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         super().on_train_end()
         self._shared.leave_loop()
         loops_of(self._fit_manager).release_heals()
+        if self._reachable is not None:
+            self._relay = open_relay(self._fit_manager)
         if self._reachable is not None:
             self._reachable.average_metrics({"written": 1.0}, by_all_ranks=True)
             self._update_rank()  # the writer may have died since the last step

@@ -116,9 +116,13 @@ NAMES = {
         ),
         ".loops.optimization.automatic:Closure": "_zero_grad_fn",
         ".loops.optimization.automatic:_AutomaticOptimization": "_make_closure _on_before_zero_grad",
+        ".loops.prediction_loop:_PredictionLoop": (
+            "_build_kwargs _build_step_args_from_hook_kwargs _combined_loader"
+        ),
         ".loops.training_epoch_loop:_TrainingEpochLoop": (
             "_build_kwargs _results _should_accumulate _should_check_val_fx on_advance_end"
         ),
+        ".overrides.distributed:_IndexBatchSamplerWrapper": "_batch_sampler",
         ".strategies:DDPStrategy": "_configure_launcher",
         ".strategies:ModelParallelStrategy": _MODEL_PARALLEL,
         ".strategies:Strategy": "_launcher _lightning_module _setup_model",

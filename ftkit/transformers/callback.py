@@ -21,6 +21,8 @@ from ftkit.accelerate.options import check_accelerator, with_timeout
 from ftkit.config import Settings, is_set
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, note_final_hooks
+from ftkit.preparation.evaluation.relay import Relay
+from ftkit.preparation.evaluation.relayed import RelayedPass
 from ftkit.preparation.group import any_in_group
 from ftkit.preparation.prepared import is_sharded
 from ftkit.preparation.trainings import settings_of_training
@@ -28,6 +30,7 @@ from ftkit.process.exit_code import install_exit_code
 from ftkit.process.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
+from ftkit.transformers.evaluation import Evaluations
 from ftkit.transformers.main_process import MainProcess
 from ftkit.transformers.run import WRAPPED, TrainCall, rank_before_join
 
@@ -63,6 +66,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """The manager of this replica, which is set when `train()` is called."""
         self._settings = settings
         self._run: TrainCall | None = None
+        self._relay: Relay | None = None
+        """Reaches the replicas that have finished the last `train()` together with this one."""
         self._num_trainings = 0
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -77,6 +82,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         check_accelerator(trainer.accelerator)
         train = trainer.train
         save_model = trainer.save_model
+        loop = trainer.evaluation_loop
         main = MainProcess(trainer)
 
         @wraps(train)
@@ -89,6 +95,14 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
             if agree(trainer.is_world_process_zero()):
                 save_model(*args, **kwargs)
 
+        @wraps(loop)
+        def divide_after_training(*args: Any, **kwargs: Any) -> Any:
+            if self._relay is None or self._run is not None:
+                return loop(*args, **kwargs)
+            create_pass = partial(RelayedPass, self._relay, trainer.model, any_rank=any_in_group)
+            return Evaluations(trainer, create_pass).divide(loop, *args, **kwargs)
+
+        trainer.evaluation_loop = divide_after_training
         trainer.train = train_on_replicas
         trainer.save_model = save_on_writer
         trainer.hyperparameter_search = partial(self._search, trainer.hyperparameter_search)
@@ -139,6 +153,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         *args: Any,
         **kwargs: Any,
     ) -> Any:
+        self._relay = None
         own = _early.pop(self, None)
         if _early:  # The script has constructed another Trainer first.
             _early.popitem()[1].shutdown()
@@ -196,7 +211,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         call = self._running()
         if self.manager is not None:
             note_final_hooks(self.manager)
-        call.end_training()
+        self._relay = call.end_training()
 
 
 def _set_up_first(on_init_end: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,4 +1,4 @@
-"""Divide the evaluations that the Trainer begins during `train()` among the replicas.
+"""Divide the Trainer's evaluations among the replicas.
 
 The replicas exchange the outputs of `prediction_step`. The Trainer's own loop then collects them.
 """
@@ -15,15 +15,14 @@ from accelerate.utils import send_to_device
 from transformers import Trainer
 
 from ftkit.data.proxy import LoaderProxy, inner_loader, patched
-from ftkit.manager import Manager
-from ftkit.preparation.evaluation.division import DividedPass
 from ftkit.preparation.evaluation.effects import MOST_VALUES, effects_on
+from ftkit.preparation.evaluation.passes import EvaluationPass
 
 
 class _Outputs(LoaderProxy):
     """Stands for the loader. It yields the outputs of the batches that some replica has evaluated."""
 
-    def __init__(self, loader: Any, division: DividedPass) -> None:
+    def __init__(self, loader: Any, division: EvaluationPass) -> None:
         self._loader = loader
         self._division = division
 
@@ -53,13 +52,24 @@ def _iterating(loader: Any) -> Iterator[None]:
 
 
 class Evaluations:
-    """The evaluations of one `train()`. `pause` runs before each batch, and `regroup` after the exchanges."""
+    """The evaluations of one `train()`, or those after it.
+
+    Args:
+        trainer: the Trainer.
+        create_pass: returns a pass for a loader and a function that describes effects.
+        pause: runs before each batch.
+        regroup: runs after the exchanges, in which the writer may have changed.
+    """
 
     def __init__(
-        self, manager: Manager, trainer: Any, pause: Callable[[], None], regroup: Callable[[], None]
+        self,
+        trainer: Any,
+        create_pass: Callable[..., EvaluationPass],
+        pause: Callable[[], None] = lambda: None,
+        regroup: Callable[[], None] = lambda: None,
     ) -> None:
-        self._manager = manager
         self._trainer = trainer
+        self._create_pass = create_pass
         self._pause = pause
         self._regroup = regroup
         self._is_common = False
@@ -77,13 +87,15 @@ class Evaluations:
         with patched(self, _is_common=True), patched(handler, call_event=call_callbacks):
             return method(*args, **kwargs)
 
-    def run_loop(self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    def run_loop(self, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call `Trainer.evaluation_loop` during `train()`, and divide it if all replicas make this call."""
+        return self.divide(loop, *args, **kwargs) if self._is_common else loop(*args, **kwargs)
+
+    def divide(self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Call `Trainer.evaluation_loop`, after the replicas have evaluated their shares."""
-        if not self._is_common:
-            return loop(dataloader, *args, **kwargs)
         trainer = self._trainer
         divisible = inner_loader(dataloader) if self._is_divisible(dataloader) and len(args) < 2 else None
-        division = DividedPass(self._manager, divisible, self._effects, by_group=True)
+        division = self._create_pass(divisible, self._effects)
         if divisible is not None:  # The loop does so too. A schedule-free optimizer changes the weights here.
             trainer.model.eval()
             getattr(trainer.optimizer, "eval", lambda: None)()
@@ -121,9 +133,11 @@ class Evaluations:
         trainer = self._trainer
         args = trainer.args
         saves_memory = args.batch_eval_metrics or args.eval_accumulation_steps
+        casts_model = not trainer.is_in_train and (args.fp16_full_eval or args.bf16_full_eval)
         return (
             type(trainer).evaluation_loop is Trainer.evaluation_loop
             and isinstance(loader, DataLoaderShard)
+            and not casts_model
             and not (saves_memory or trainer.is_fsdp_enabled or "inputs" in args.include_for_metrics)
         )
 

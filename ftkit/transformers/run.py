@@ -34,6 +34,8 @@ from ftkit.manager import (
     refusals_of,
     state_of,
 )
+from ftkit.preparation.evaluation.division import DividedPass
+from ftkit.preparation.evaluation.relay import Relay, open_relay
 from ftkit.preparation.group import any_in_group, first_rank_folders
 from ftkit.preparation.logged import GOODPUT, REPLICAS
 from ftkit.preparation.prepared import place_of, replicate_model
@@ -88,7 +90,8 @@ class TrainCall:
         self._script = TrainerScript()
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
-        self._evaluations = Evaluations(manager, trainer, self.pause_evaluation, self._follow_writer)
+        create_pass = partial(DividedPass, manager, by_group=True)
+        self._evaluations = Evaluations(trainer, create_pass, self.pause_evaluation, self._follow_writer)
         self._ignore_keys: list[str] | None = None
         self._runtime.declare_validation()
         loops_of(manager).defer_heals()
@@ -527,11 +530,13 @@ class TrainCall:
         reshard(self._trainer.model)  # An evaluation leaves FSDP2's weights gathered, unless a save follows.
         self.in_group(method)
 
-    def end_training(self) -> None:
-        """Decide together with the other replicas which one saves the final model."""
+    def end_training(self) -> Relay | None:
+        """Decide with the other replicas which one saves the final model, and return a relay to them."""
         self._limits.finish()
         loops_of(self._manager).release_heals()
+        relay = open_relay(self._manager, by_group=True)
         self._average({"ended": 1.0})
+        return relay
 
     def _average(self, numbers: dict[str, float]) -> dict[str, float]:
         """Average numbers over the replicas. Call this only between steps.

@@ -10,6 +10,9 @@ import json
 import os
 import signal
 import sys
+import time
+from functools import partial
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -27,13 +30,36 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--until")
 parser.add_argument("--interface")
 parser.add_argument("--folder")
-parser.add_argument("--dies", action="store_true", help="in its share of the first evaluation")
+parser.add_argument("--dies", action="store_true", help="in the first evaluation, or in the test afterwards")
 parser.add_argument("--by-hand", action="store_true", help="the model collects its outputs")
+parser.add_argument("--afterwards", type=int, help="this many processes also evaluate after the training")
 args = parser.parse_args()
+calls = []
+"""The names of the calls that the script has begun after its training."""
 
 
 def say(**row):
     print(json.dumps(row), flush=True, file=sys.__stdout__)
+
+
+def after_training(net, *, is_writer, **methods):
+    """Run each method on all replicas. The writer first runs one alone, while its peers wait for it."""
+    with torch.no_grad():
+        logits = net.layer(X[24:])
+    loss = nn.functional.cross_entropy(logits, Y[24:])
+    metrics = [float(loss), float((logits.argmax(1) == Y[24:]).float().mean())]
+
+    def run(name, method):
+        calls.append(name)
+        say(call=name, result=method(), expected=logits.argmax(1).tolist() if "predict" in name else metrics)
+
+    if is_writer:
+        run("predict alone", methods["predict"])
+    Path(args.folder, f"ready-{os.getpid()}").touch()
+    while len([*Path(args.folder).glob("ready-*")]) < args.afterwards:
+        time.sleep(0.01)
+    for name, method in methods.items():
+        run(name, method)
 
 
 class Net(nn.Module):
@@ -46,9 +72,11 @@ class Net(nn.Module):
     def forward(self, x, labels, number=None):
         logits = self.layer(x)
         if number is not None:
-            if args.dies and number[0] > 16:
+            if args.dies and (calls[-1:] == ["test"] if args.afterwards else number[0] > 16):
                 os.kill(os.getpid(), signal.SIGKILL)
-            say(evaluated=number.tolist())
+            if calls:
+                time.sleep(0.1)  # The peers' results need time to arrive.
+            say(evaluated=number.tolist(), during=calls[-1] if calls else None)
             if args.by_hand:
                 self.collected += number.tolist()
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
@@ -69,6 +97,8 @@ def with_trainer(net):
 
     class Report(TrainerCallback):
         def on_evaluate(self, args, state, control, metrics, **_):
+            if calls:
+                return
             net.report(metrics["eval_loss"], metrics["eval_accuracy"])
             if state.is_world_process_zero and "WORLD_SIZE" not in os.environ:  # No peer waits for this one.
                 assert len(trainer.predict(TRAINING).predictions) == len(TRAINING)
@@ -85,6 +115,14 @@ def with_trainer(net):
         callbacks=[FtkitCallback(), Report()],
     )
     trainer.train()
+    if args.afterwards:
+        after_training(
+            net,
+            is_writer=trainer.is_world_process_zero() and "WORLD_SIZE" not in os.environ,
+            validate=lambda: [*map(trainer.evaluate().get, ("eval_loss", "eval_accuracy"))],
+            test=lambda: [*map(trainer.predict(HELD_OUT).metrics.get, ("test_loss", "test_accuracy"))],
+            predict=lambda: trainer.predict(HELD_OUT).predictions.tolist(),
+        )
 
 
 def with_lightning(net):
@@ -114,6 +152,11 @@ def with_lightning(net):
             self.scores.update(found["logits"], batch["labels"])
             self.log_dict(self.scores)
 
+        test_step = validation_step
+
+        def predict_step(self, batch):
+            return {"classes": self.net(**batch)["logits"].argmax(1)}
+
         def on_train_epoch_end(self):
             found = self.trainer.callback_metrics
             assert found["samples"] == SAMPLES
@@ -127,9 +170,21 @@ def with_lightning(net):
     trainer = lightning.Trainer(
         accelerator="cpu", strategy=FtkitStrategy(), max_epochs=2, num_sanity_val_steps=0, **quiet
     )
-    trainer.fit(
-        Module(), DataLoader(TRAINING, 2), DataLoader(HELD_OUT, BATCH, num_workers=int(not args.dies))
-    )
+    module = Module()
+    held_out = DataLoader(HELD_OUT, BATCH, num_workers=int(not args.dies))
+    trainer.fit(module, DataLoader(TRAINING, 2), held_out)
+
+    def metrics(method):
+        return [*map(method(module, held_out)[0].get, ("loss", "accuracy"))]
+
+    if args.afterwards:
+        after_training(
+            net,
+            is_writer=trainer.is_global_zero,
+            validate=partial(metrics, trainer.validate),
+            test=partial(metrics, trainer.test),
+            predict=lambda: torch.cat([one["classes"] for one in trainer.predict(module, held_out)]).tolist(),
+        )
 
 
 def own_loop(net, manager, epochs, model, optimizer, training, held_out, backward=torch.Tensor.backward):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import ftkit
 SCRIPT = Path(__file__).with_name("evaluation_script.py")
 SAMPLES = [*range(37)]
 INTERFACES = ["trainer", "lightning", "loop"]
+CALLS = ["validate", "test", "predict"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -35,7 +37,7 @@ def run(cluster, etcd_url, tmp_path, changed_command):
         for process in survivors:
             epoch = 0
             for row in process.rows():
-                if "evaluated" in row:
+                if "evaluated" in row and row["during"] is None:
                     evaluated[epoch] += row["evaluated"]
                 elif "found" in row:
                     first = int(interface == "trainer" and ranks > 1)  # A group's padding is in its loss.
@@ -73,6 +75,37 @@ def test_a_model_that_collects_its_outputs_sees_all_samples_in_order_on_each_rep
 @pytest.mark.parametrize("interface", ["accelerate", "fabric"])
 def test_an_own_loop_divides_a_loader_that_its_framework_has_prepared(run, interface):
     assert run(interface)[1] == [SAMPLES] * 2
+
+
+def evaluated_afterwards(processes, *, is_padded=False):
+    """Check the results of the calls after the training, and return the samples that each has evaluated."""
+    evaluated = defaultdict(list)
+    for process in processes:
+        results = [row for row in process.rows() if "call" in row]
+        assert [row["call"] for row in results][-3:] == CALLS
+        for row in results:
+            first = int(is_padded and "predict" not in row["call"])
+            assert row["result"][first:] == pytest.approx(row["expected"][first:], rel=1e-5)
+        for row in process.rows():
+            evaluated[row.get("during")] += row.get("evaluated", [])
+    return evaluated
+
+
+@pytest.mark.parametrize("interface", INTERFACES[:2])
+def test_the_calls_after_the_training_are_divided_and_survive_a_kill(run, interface):
+    survivors, _ = run(interface, "--afterwards", 3, replicas=3, dying=2)
+    evaluated = evaluated_afterwards(survivors)
+    assert evaluated["predict alone"] == SAMPLES
+    assert all(len(evaluated[call]) < 2 * len(SAMPLES) for call in CALLS), evaluated
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("interface", INTERFACES[:2])
+def test_replicas_with_two_ranks_divide_the_calls_after_the_training(run, interface):
+    survivors, _ = run(interface, "--afterwards", 4, ranks=2)
+    evaluated = evaluated_afterwards(survivors, is_padded=interface == "trainer")
+    undivided = len(SAMPLES) * (2 if interface == "trainer" else 4)
+    assert all(len(evaluated[call]) < undivided for call in CALLS), evaluated
 
 
 def test_a_loader_in_a_progress_bar_is_evaluated():

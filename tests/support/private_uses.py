@@ -66,6 +66,11 @@ USED = {
         f"{LOOPS}/optimization/automatic.py": (
             "_make_closure(kwargs,optimizer,batch_idx) _zero_grad_fn _on_before_zero_grad(optimizer)"
         ),
+        f"{LOOPS}/prediction_loop.py": (
+            "_build_kwargs(batch,batch_idx,dataloader_idx) _combined_loader max_batches reset() "
+            "_build_step_args_from_hook_kwargs(hook_kwargs,step_hook_name)"
+        ),
+        "lightning/pytorch/overrides/distributed.py": "_IndexBatchSamplerWrapper _batch_sampler",
         f"{LOOPS}/training_epoch_loop.py": (
             "_build_kwargs(kwargs,batch,batch_idx) _results _should_accumulate() "
             "_should_check_val_fx() done() on_advance_end(data_fetcher)"

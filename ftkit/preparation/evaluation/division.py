@@ -16,27 +16,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
-from itertools import islice
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
-import torch
-import xxhash
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler
 
 from ftkit.core.script_states import State
-from ftkit.data.discovery.fingerprints import sampled_fields
-from ftkit.data.sources.sharding import is_batch_shard
 from ftkit.manager import Manager, adapter_interface, loops_of, state_of, trains_locally
-from ftkit.runtime.checks.batch_check import tensors_within
-from ftkit.runtime.state.digest import checksums
+from ftkit.preparation.evaluation.passes import EvaluationPass, hash_of, hash_of_batch, hash_of_weights
 from ftkit.runtime.state.seeds import global_generators, seeded
 from ftkit.runtime.state.values import deserialize, serialize
 from transport.errors import UnsupportedState
 
-MOST_BYTES = 256 << 20
-"""The limit for the results of all batches together. Each replica receives them, and holds them at once."""
-_OPTIONS = "num_workers collate_fn pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor"
+S = TypeVar("S", bound=msgspec.Struct)
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True):
@@ -51,29 +42,39 @@ class _Message(msgspec.Struct, frozen=True, array_like=True):
     results: bytes
 
 
-def _hash(*values: object) -> str:
-    return xxhash.xxh64_hexdigest(ascii(values).encode())
+def worker_of(manager: Manager, *, by_group: bool) -> tuple[str, int]:
+    """Return this rank's worker and plane, which `_Message` describes."""
+    rank = manager.settings.group_rank
+    return (manager.replica_id, rank) if by_group else (f"{manager.replica_id}/{rank}", 0)
 
 
-def _indices_of(loader: Any, limit: int | None) -> list[Any]:
-    """List the batches of a plain loader with a fixed order. Any other loader gives an empty list."""
-    if getattr(type(loader), "__iter__", None) is not DataLoader.__iter__ or not loader.in_order:
+def can_exchange(manager: Manager) -> bool:
+    """Return whether this rank holds the job's whole model, and is between two steps with its peers."""
+    runtime = adapter_interface(manager)
+    is_sharded = runtime.copies < manager.settings.group_world_size  # Its ranks need equal passes.
+    is_repeated = loops_of(manager).script.state is State.REPEATED_HEAD
+    is_outside = runtime.closed or not manager.quorum_id or runtime.is_left_out(on_all_ranks=True)
+    return not (is_sharded or is_repeated or is_outside or runtime.in_step or trains_locally(manager))
+
+
+def gather_structs(manager: Manager, own: S | None, kind: type[S]) -> list[S]:
+    """Return the value of each rank that answers. The list is empty unless all of those are of this kind."""
+    with adapter_interface(manager).channel() as channel:
+        answers = channel.all_gather(msgspec.msgpack.encode(own)) or []
+    try:
+        return [msgspec.msgpack.decode(answer, type=kind) for answer in answers]
+    except msgspec.DecodeError:  # A peer has passed None, or is in another collective.
         return []
-    outer = loader.batch_sampler
-    inner = outer.batch_sampler if is_batch_shard(outer) else outer
-    fixed = (SequentialSampler, DistributedSampler, list, range)
-    return [*islice(outer, limit)] if type(inner) is BatchSampler and type(inner.sampler) in fixed else []
 
 
-class DividedPass:
+class DividedPass(EvaluationPass):
     """One pass over an evaluation loader. All ranks of all replicas must make it at the same place.
 
     Args:
         manager: the manager of this replica.
-        loader: the loader, or None if the caller knows that this pass must not be divided.
-        effects: describes what evaluating a batch must not change.
-        limit: the number of batches after which the pass ends.
         by_group: whether the ranks of a group each read a part of every batch, and evaluate it together.
+
+    `EvaluationPass` describes the other arguments.
     """
 
     def __init__(
@@ -85,59 +86,39 @@ class DividedPass:
         limit: int | None = None,
         by_group: bool = False,
     ) -> None:
+        worker, self._plane = worker_of(manager, by_group=by_group)
+        super().__init__(worker, loader, effects, limit)
         self._manager = manager
         self._runtime = adapter_interface(manager)
-        self._loader = loader
-        self._effects = effects
-        self._indices = _indices_of(loader, limit)
-        rank = manager.settings.group_rank
-        self._worker = manager.replica_id if by_group else f"{manager.replica_id}/{rank}"
-        self._plane = rank if by_group else 0
         self._workers: list[str] = []
         self._share: list[int] = []
-        self._loading: Iterator[Any] = iter(())
-        self._first: Any = None
-        self.results: dict[int, Any] = {}
-        """The result of each batch by its position. None means that it must be evaluated in its turn."""
-
-    def __len__(self) -> int:
-        return len(self._indices)
 
     def begin(self, *claims: object) -> bool:
         """Return whether the replicas have equal weights, data and `claims`. If not, use the loader as is."""
         manager = self._manager
-        runtime = self._runtime
-        is_sharded = runtime.copies < manager.settings.group_world_size  # Its ranks need equal passes.
-        is_repeated = loops_of(manager).script.state is State.REPEATED_HEAD
-        is_outside = runtime.closed or not manager.quorum_id or runtime.is_left_out(on_all_ranks=True)
-        if is_sharded or is_repeated or is_outside or runtime.in_step or trains_locally(manager):
+        if not can_exchange(manager):
             return False
         claim = ""
-        if len(self) > 1 and manager.num_participants() * runtime.copies > 1:
-            tensors = [one for m in state_of(manager).models() for one in (*m.parameters(), *m.buffers())]
-            claim = _hash(manager.current_step(), checksums(tensors), self._indices, claims)
+        if len(self) > 1 and manager.num_participants() * self._runtime.copies > 1:
+            weights = hash_of_weights(state_of(manager).models())
+            claim = hash_of(manager.current_step(), weights, self._indices, claims)
         if not self._exchange(claim) or len(self._workers) == 1:
             return False
         self._share = [position for position in self._deal([*range(len(self))]) if position]
         with seeded(self._worker, global_generators()):
             self._loading = self._load([0, *self._share])
             self._first = next(self._loading)
-        fields = []
-        with suppress(RuntimeError, TypeError):  # Sparse and nested tensors cannot be flattened.
-            fields = [*sampled_fields(self._first, "batch", depth=4, most=4096)]
-        if not self._exchange(_hash(fields) if fields else ""):
+        if not self._exchange(hash_of_batch(self._first)):
             self._loading = iter(())
             return False
-        if not self._loader.persistent_workers:  # A pass over the loader draws a seed for its workers.
-            torch.empty((), dtype=torch.int64).random_(generator=self._loader.generator)
+        self._draw_seed()
         return True
 
     def batches(self) -> Generator[tuple[int, Any], None, None]:
         """Yield this rank's batches with their positions. The caller enters their results in `results`."""
         probe = [0] if self._workers[0] == self._worker else []
         is_pure = yield from self._evaluate(probe, iter([self._first]))
-        size = sum(tensor.nbytes for tensor in tensors_within(self.results.get(0))) * len(self)
-        if not (self._send(probe, is_pure and size <= MOST_BYTES) and 0 in self.results):
+        if not (self._send(probe, is_pure and self._results_fit()) and 0 in self.results):
             self._loading = iter(())
             # If the batch runs a collective, either all replicas must take part in it, or none.
             yield from self._evaluate([] if probe else [0], iter([self._first]))
@@ -147,13 +128,6 @@ class DividedPass:
             is_pure = yield from self._evaluate(share, loading)
             share = self._deal(self._missing()) if self._send(share, is_pure) else self._alone()
             loading = self._load(share)
-
-    def in_order(self) -> Iterator[tuple[Any, Any]]:
-        """Yield `(result, None)` for each batch that has a result, and `(None, batch)` for any other."""
-        loading = self._load([at for at in range(len(self)) if self.results.get(at) is None])
-        for position in range(len(self)):
-            result = self.results.pop(position, None)
-            yield result, next(loading) if result is None else None
 
     def _missing(self) -> list[int]:
         return [position for position in range(len(self)) if position not in self.results]
@@ -165,13 +139,6 @@ class DividedPass:
         self._workers = []
         return self._missing()
 
-    def _load(self, positions: list[int]) -> Iterator[Any]:
-        if positions:
-            options = {name: getattr(self._loader, name) for name in _OPTIONS.split()}
-            batches = [self._indices[position] for position in positions]
-            generator = torch.Generator().manual_seed(xxhash.xxh32_intdigest(self._worker.encode()))
-            yield from DataLoader(self._loader.dataset, batch_sampler=batches, generator=generator, **options)
-
     def _evaluate(
         self, positions: list[int], loading: Iterator[Any]
     ) -> Generator[tuple[int, Any], None, bool]:
@@ -182,9 +149,6 @@ class DividedPass:
             before = self._describe()
             yield from zip(positions, loading, strict=False)
             return before == self._describe() and not asked
-
-    def _describe(self) -> object:
-        return self._effects(), [generator.hash(0) for generator in global_generators().values()]
 
     def _send(self, positions: list[int], is_pure: bool) -> bool:
         """Exchange the new results. Return False if the replicas cannot go on together."""
@@ -198,13 +162,9 @@ class DividedPass:
         """Return whether all ranks that answer make the same claim. If so, take their results."""
         if self._runtime.is_left_out(on_all_ranks=True):  # It rejoins at its next step, and not here.
             return False
-        own = _Message(self._worker, self._plane, claim, results)
-        with self._runtime.channel() as channel:
-            answers = channel.all_gather(msgspec.msgpack.encode(own)) or []
-        try:
-            messages = [msgspec.msgpack.decode(answer, type=_Message) for answer in answers]
-        except msgspec.DecodeError:  # A peer is in another collective.
-            return False
+        messages = gather_structs(
+            self._manager, _Message(self._worker, self._plane, claim, results), _Message
+        )
         claims = {message.plane: message.claim for message in messages}
         if not messages or not all(one.claim and one.claim == claims[one.plane] for one in messages):
             return False
