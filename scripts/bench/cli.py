@@ -29,6 +29,7 @@ examples of the arguments:
   local --speeds 1,1,0.5,0.25      how much slow groups slow down a fast group
   local --link 100mbit             speedup over data parallel training on a slow link
   lightning                        step time of FtkitStrategy and of Lightning's DDP strategy
+  phases --interfaces plain,gan    every phase of a job, against the same script under torchrun
   gpu                              check that ftkit works on the local GPUs, and time it
   gpu --device cpu                 the same over gloo, on a machine without GPUs
   transfer --sizes 256,1024        state transfer speed compared with a plain socket
@@ -44,7 +45,8 @@ SYSTEMS = (
     *("ftkit-plan1", "ftkit-plan8", "ftkit-plan32", "torchrun-plan8"),
 )
 """The systems that the benchmark `goodput` can run."""
-
+INTERFACES = ("plain", "gan", "fsdp2", "lightning", "fabric", "trainer", "accelerate", "diloco")
+"""The scripts that the benchmark `phases` can run."""
 
 _LEAST = {
     "groups": 2,
@@ -103,7 +105,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     goodput.add_argument(
         "--systems",
-        type=systems,
+        type=partial(names, SYSTEMS),
         metavar="NAME,...",
         help=f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports "
         "torch again; ftkit-stored takes no snapshots, and needs --groups 1; a plan keeps that many batches "
@@ -174,6 +176,12 @@ def build_parser() -> argparse.ArgumentParser:
         pairs=(5, "pairs of alternating fit() runs"),
         steps=(300, "steps per fit() run"),
     )
+
+    phases = which.add_parser("phases", help="every phase through every interface, against torchrun")
+    for flag, known in (("--interfaces", INTERFACES), ("--inputs", ("small", "large"))):
+        text = f"any of {', '.join(known)} (default: all)"
+        phases.add_argument(flag, type=partial(names, known), default=known, metavar="NAME,...", help=text)
+    _numbers(phases, pairs=(1, "turns that ftkit takes with torchrun"))
 
     transfer = which.add_parser("transfer", help="state transfer speed, and its cost for sender and receiver")
     _sizes(transfer, 256, 1024, 4096)
@@ -253,12 +261,12 @@ def speeds(text: str) -> list[float]:
     return found
 
 
-def systems(text: str) -> list[str]:
-    """Parse the comma-separated names of the systems to compare."""
+def names(known: Sequence[str], text: str) -> list[str]:
+    """Parse a comma-separated choice among the known names."""
     found = text.split(",")
-    if not set(found) <= set(SYSTEMS) or len(set(found)) < len(found):
+    if not set(found) <= set(known) or len(set(found)) < len(found):
         raise argparse.ArgumentTypeError(
-            f"choose from {', '.join(SYSTEMS)}, and name each system only once; got {text!r}"
+            f"choose from {', '.join(known)}, and name each only once; got {text!r}"
         )
     return found
 
