@@ -1,1 +1,1 @@
-"""The training scripts of `bench phases`. Each runs under torchrun, and also as it would be ported to ftkit."""
+"""The training scripts of `bench phases`. Each runs under torchrun, and also as a port to ftkit."""
