@@ -55,7 +55,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
             try:
                 pairs = [_pair(interface, PLANS[size], is_swapped=n % 2 == 1) for n in range(args.pairs)]
             except FtkitError as error:
-                rows.append(name | {"error": f"{interface}, {size}: {error}"})
+                progress(f"{size} {interface}: {error}")
+                rows.append(name | {"error": f"{size} {interface}: {error}"})
                 continue
             rows.append(name | {phase: _ratio(pairs, phase) for phase in pairs[0]["ftkit"]})
             each += [name | pair for pair in pairs]
