@@ -45,6 +45,7 @@ def main() -> None:
         accelerator="cpu",
         max_epochs=PLAN.epochs,
         check_val_every_n_epoch=EVALUATE_EVERY,
+        num_sanity_val_steps=0,  # That check covers other samples under ftkit.
         logger=False,
         enable_progress_bar=False,
         **options,
