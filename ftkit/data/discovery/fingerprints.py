@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice, permutations
-from operator import eq
+from operator import countOf, eq
 from statistics import fmean
 from typing import Any
 
@@ -108,7 +108,11 @@ def agreement(one: Fingerprint, other: Fingerprint) -> dict[str, float]:
             (one[at][name], other[at][name]) for at in positions if name in one[at] and name in other[at]
         ]
         if len(pairs) > 1:
-            chance = fmean(fmean(map(eq, a[0], b[1])) for a, b in permutations(pairs, 2))
+            chance = fmean([_equal_share(a[0], b[1]) for a, b in permutations(pairs, 2)])
             if chance < 0.9:
-                found[name] = (fmean(fmean(map(eq, *pair)) for pair in pairs) - chance) / (1 - chance)
+                found[name] = (fmean([_equal_share(*pair) for pair in pairs]) - chance) / (1 - chance)
     return found
+
+
+def _equal_share(one: bytes, other: bytes) -> float:
+    return countOf(map(eq, one, other), True) / min(len(one), len(other))
