@@ -11,7 +11,7 @@ from torch.nn.utils import parameters_to_vector
 import ftkit
 from scripts.bench.interfaces.loop import Loop
 from scripts.bench.interfaces.plan import EVALUATE_EVERY
-from scripts.bench.interfaces.task import PLAN, WITH_FTKIT, WORKERS, Model, loaders, new_optimizer
+from scripts.bench.interfaces.task import PLAN, WITH_FTKIT, WORKERS, Model, datasets, loaders, new_optimizer
 
 SYNC_EVERY = PLAN.epoch_steps // 2
 
@@ -39,7 +39,7 @@ class ByHand(Loop):
         shared = [*self.shared.parameters()]
         change = parameters_to_vector(shared).sub_(parameters_to_vector(self.model.parameters()))
         dist.all_reduce(change.div_(PLAN.ranks))
-        for weight, piece in zip(shared, change.split([one.numel() for one in shared]), strict=True):
+        for weight, piece in zip(shared, torch.split(change, [one.numel() for one in shared]), strict=True):
             weight.grad = piece.view_as(weight)
         self.outer.step()
         self.outer.zero_grad()
@@ -50,14 +50,15 @@ def with_ftkit() -> None:
     """Train with ftkit's loader. Local training cannot divide an evaluation, so each replica runs all."""
     model = Model()
     optimizer = new_optimizer(model)
-    training, validation = loaders()
+    training, _ = datasets()
+    _, validation = loaders()
     progress = {"steps": 0}
     manager = ftkit.Manager(
         state={"optimizer": optimizer, "progress": progress}, checkpoint_every=PLAN.save_every // SYNC_EVERY
     )
     with manager, ftkit.DiLoCo(manager, model, optimizer, sync_every=SYNC_EVERY) as local:
-        options = {"epochs": PLAN.epochs, "num_workers": WORKERS}
-        for batch in ftkit.DataLoader(manager, training.dataset, PLAN.batch_size, **options):
+        loader = ftkit.DataLoader(manager, training, PLAN.batch_size, epochs=PLAN.epochs, num_workers=WORKERS)
+        for batch in loader:
             optimizer.zero_grad()
             model(**batch)["loss"].backward()
             optimizer.step()
