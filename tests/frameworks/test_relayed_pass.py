@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from itertools import islice
 
 import pytest
@@ -75,6 +76,16 @@ class Rank:
 
 
 DOUBLED = [2 * x for x in POSITIONS]
+
+
+def test_a_pass_with_an_unfinished_loader_is_freed_without_a_garbage_collection(connect):
+    """torch waits five seconds for each worker of an iterator that it finds in a cycle."""
+    [relay] = connect(1)
+    division = RelayedPass(relay, torch.nn.Linear(1, 1), DataLoader(POSITIONS), list)
+    assert division.begin()
+    freed = weakref.ref(division)
+    del division
+    assert freed() is None
 
 
 def test_a_rank_whose_peers_never_come_evaluates_everything_in_order(connect):

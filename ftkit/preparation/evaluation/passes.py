@@ -52,6 +52,14 @@ def _indices_of(loader: Any, limit: int | None) -> list[Any]:
     return [*islice(outer, limit)] if type(inner) is BatchSampler and type(inner.sampler) in fixed else []
 
 
+def _batches_at(loader: Any, indices: list[Any], positions: Iterable[int], worker: str) -> Iterator[Any]:
+    if positions:
+        options = {name: getattr(loader, name) for name in _OPTIONS.split()}
+        batches: Any = (indices[position] for position in positions)
+        generator = torch.Generator().manual_seed(xxhash.xxh32_intdigest(worker.encode()))
+        yield from DataLoader(loader.dataset, batch_sampler=batches, generator=generator, **options)
+
+
 class EvaluationPass(ABC):
     """One pass over an evaluation loader. A subclass says how the ranks divide it.
 
@@ -91,11 +99,9 @@ class EvaluationPass(ABC):
             yield result, next(loading) if result is None else None
 
     def _load(self, positions: Iterable[int]) -> Iterator[Any]:
-        if positions:
-            options = {name: getattr(self._loader, name) for name in _OPTIONS.split()}
-            batches: Any = (self._indices[position] for position in positions)
-            generator = torch.Generator().manual_seed(xxhash.xxh32_intdigest(self._worker.encode()))
-            yield from DataLoader(self._loader.dataset, batch_sampler=batches, generator=generator, **options)
+        # The result must not refer to this object. If only a garbage collection could free the result, torch
+        # would wait five seconds for each of its workers.
+        return _batches_at(self._loader, self._indices, positions, self._worker)
 
     def _draw_seed(self) -> None:
         """Draw the seed for the loader's workers, as a pass over the loader itself would."""
