@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import cached_property
 from itertools import compress
 from operator import attrgetter
@@ -130,15 +131,15 @@ class Backup:
 
     def restore_quickly(self) -> None:
         """Restore the buffers without waiting for a GPU. The caller has undone any assignment of a buffer."""
-        is_lost = any(is_taken_back(slot.tensor) for slot, _ in self._copies)
-        if not is_lost and self._in_place is not None:
-            tensors, aliases, copies = self._in_place
-            addresses = torch.Tensor.data_ptr
-            is_alike = [*map(_LAYOUT, tensors)] == [*map(_LAYOUT, copies)]
-            if is_alike and [*map(addresses, tensors)] == [*map(addresses, aliases)]:
-                with torch.inference_mode():
-                    copy_all(aliases, copies)
-                return
+        with suppress(RuntimeError):  # A CUDA graph has taken back the memory of a buffer.
+            if self._in_place is not None:
+                tensors, aliases, copies = self._in_place
+                addresses = torch.Tensor.data_ptr
+                is_alike = [*map(addresses, tensors)] == [*map(addresses, aliases)]
+                if is_alike and [*map(_LAYOUT, tensors)] == [*map(_LAYOUT, copies)]:
+                    with torch.inference_mode():
+                        copy_all(aliases, copies)
+                    return
         self.restore(compares=False)
 
     def restore(self, *, compares: bool = True) -> None:

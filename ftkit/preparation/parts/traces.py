@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain
-from operator import is_, methodcaller
+from itertools import chain, repeat
+from operator import is_
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,6 +27,8 @@ from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.torch_inside import buffers_of, is_taken_back
 
 _OF_TORCH = frozenset(vars(nn.Module()))
+_CONTAINERS_OF_TORCH = _OF_TORCH - {"training"}
+"""These make up most attributes of a module, and no pass replaces them."""
 _MUTABLE = (*CONTAINERS, tuple, np.ndarray, torch.Tensor)
 _LARGE_BYTES = 2**20
 _LARGE_LENGTH = 1000
@@ -66,10 +68,6 @@ def _is_mutable(value: object) -> bool:
     return isinstance(value, _MUTABLE)
 
 
-def _values_in(tables: Iterable[Table]) -> Iterator[object]:
-    return chain.from_iterable(map(methodcaller("values"), tables))
-
-
 class _Mark:
     """The attributes of some objects, and the contents of some values, at one moment."""
 
@@ -78,13 +76,19 @@ class _Mark:
         tables: list[Table] = [*map(vars, holders), *buffers]
         self._tables = tables
         self._copies = [*map(dict, tables)]
-        self._values = [*_values_in(tables)]
+        self._size = sum(map(len, tables))
+        keys = [table.keys() - _CONTAINERS_OF_TORCH for table in tables]
+        self._keys = [*chain.from_iterable(keys)]
+        self._owners = [*chain.from_iterable(map(repeat, tables, map(len, keys)))]
+        self._values = [*self._read()]
         self.contents = [(value, value.add_to(Savepoint(on_host=on_host))) for value in values]
+
+    def _read(self) -> Iterator[object]:
+        return map(dict.get, self._owners, self._keys, repeat(_MISSING))
 
     def assignments(self) -> list[tuple[Table, str, Any]]:
         """Return each attribute that has been assigned or deleted since, with its earlier value."""
-        is_alike = sum(map(len, self._tables)) == len(self._values)
-        if is_alike and all(map(is_, _values_in(self._tables), self._values)):
+        if sum(map(len, self._tables)) == self._size and all(map(is_, self._read(), self._values)):
             return []  # This usual case runs no Python code for each module.
         return [
             (now, key, before.get(key, _MISSING))
