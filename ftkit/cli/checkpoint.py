@@ -183,7 +183,8 @@ def _export(store: CheckpointStore, args: argparse.Namespace, checkpoint: Checkp
         reader = store.reader(checkpoint)
         models = find_models(reader.manifest)
         name = choose_model(models, args.model)
-        pretrained = [] if output.suffix == ".safetensors" else find_pretrained(reader, models[name])
+        is_file = output.suffix in (".safetensors", ".bin", ".pt", ".pth") or args.keep_prefixes
+        pretrained = [] if is_file else find_pretrained(reader, models[name])
         is_taken = output.is_file() if pretrained or args.adapter is not None else output.is_dir()
         if "://" in args.output or is_taken or not output.parent.is_dir():
             raise ConfigError(

@@ -64,5 +64,6 @@ def test_from_pretrained_loads_the_folder_of_a_hugging_face_model(tmp_path, kind
         loaded = AutoModelForCausalLM.from_pretrained(tmp_path / f"{name}-1.5b")
         torch.testing.assert_close(loaded.state_dict(), expected.state_dict(), rtol=0, atol=0)
         assert loaded.generation_config.max_new_tokens == 7
-    assert export(tmp_path, "model.safetensors", "--model=model") == 0
-    assert (tmp_path / "model.safetensors").is_file()
+    for name, *flags in (["model.safetensors"], ["model.bin"], ["weights", "--keep-prefixes"]):
+        assert export(tmp_path, name, "--model=model", *flags) == 0
+        assert (tmp_path / name).is_file()
