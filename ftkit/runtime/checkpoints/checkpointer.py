@@ -180,6 +180,11 @@ class Checkpointer(Feature):
         return self._saver.unsavable
 
     @property
+    def is_branch(self) -> bool:
+        """Whether the latest resume has loaded a checkpoint from `resume_from`."""
+        return self._resumer.is_branch
+
+    @property
     def resumed(self) -> Checkpoint | None:
         """The checkpoint that this rank has just resumed from, or None.
 

@@ -96,6 +96,8 @@ class Resumer:
         self._snapshots = snapshots
         self.loaded: Checkpoint | None = None
         """The checkpoint that this rank has loaded last."""
+        self.is_branch = False
+        """Whether that checkpoint is from `resume_from`, and not from the job's own directory."""
         self._own: dict[str, bytes] = {}
         """What each replica has saved for itself in the checkpoint that was read last."""
         self.may_overshoot = False
@@ -321,7 +323,8 @@ class Resumer:
             is_rebuild = self._agree(self._contents.is_rebuild(state))
             self.may_overshoot = self._agree(self._contents.may_overshoot(checkpoint))
             # A branch from `resume_from` is made to differ, so it needs no acceptance.
-            retunes = self._contents.ownership.accepts_changes or store is self._source
+            self.is_branch = store is self._source
+            retunes = self._contents.ownership.accepts_changes or self.is_branch
             try:
                 self._contents.load(state, live, is_rebuild=is_rebuild, retunes=retunes)
             except CheckpointTooNew:

@@ -48,7 +48,7 @@ class ResumeCheck(Feature):
     def on_heal(self) -> None:
         """Note what the checkpoint holds. A script with one of torch's schedulers has its own check."""
         is_resume = self._checkpoints.resumed is not None and not self._has_committed
-        is_exempt = self._step.quorums.settings.accept_changes or self._step.quorums.settings.resume_from
+        is_exempt = self._step.quorums.settings.accept_changes or self._checkpoints.is_branch
         wrappers: list[Any] = self._step.passes.updates.wrappers
         if is_resume and not (is_exempt or any(map(has_scheduler, [*self._state.optimizers(), *wrappers]))):
             self._loaded = self._hash()

@@ -41,6 +41,16 @@ def test_only_a_schedule_that_begins_again_is_refused(tmp_path, kind, accepts):
         train(tmp_path, RATES[kind], accept_changes=accepts)
 
 
+def test_a_branch_may_begin_its_schedule_again_but_its_own_resume_may_not(tmp_path):
+    with pytest.raises(InterruptedError):
+        train(tmp_path / "trunk", RATES["own counter"], stop=2)
+    source = str(tmp_path / "trunk")
+    with pytest.raises(InterruptedError):
+        train(tmp_path / "branch", RATES["own counter"], stop=6, resume_from=source)
+    with pytest.raises(ConfigError, match="resumed at step 7"):
+        train(tmp_path / "branch", RATES["own counter"], resume_from=source)
+
+
 def test_a_value_that_cannot_be_saved_stops_the_job_at_the_next_checkpoint(tmp_path):
     values, steps = {}, []
 
