@@ -61,6 +61,7 @@ def test_it_equals_ddp_through_a_kill_and_a_total_loss(
 @needs_ignite
 @pytest.mark.extended
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("changed_command")
 def test_with_the_planned_batch_a_survivor_finishes_with_the_model_of_ddp(plain_cluster, etcd_url, tmp_path):
     saves = {"checkpoint_dir": tmp_path / "checkpoints", "checkpoint_every": 100}
     job = plain_cluster(etcd_url, min_replicas=1, expected_replicas=2, lease_ttl=10, **saves)

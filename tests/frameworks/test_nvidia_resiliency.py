@@ -75,6 +75,7 @@ def launcher(script: Path, flags: str, **variables: str) -> Iterator[tuple[subpr
     ids=["a section that does not end", "heartbeats that stay away"],
 )
 @pytest.mark.extended
+@pytest.mark.usefixtures("changed_command")
 def test_a_replica_that_hangs_is_killed_and_comes_back_while_the_other_waits_unharmed(
     extension: str, etcd_url: str, job: str, tmp_path: Path, flags: str, reason: str
 ) -> None:

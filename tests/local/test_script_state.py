@@ -99,7 +99,7 @@ def test_a_joiner_that_cannot_get_the_state_exits_and_its_peer_continues(
 ) -> None:
     job = counting()
     peer = job.start("trainer-0", "--torchft")
-    wait_rounds(job, [peer], 1)
+    wait_rounds(job, [peer], 1, 7)  # The check of the state in the first steps has passed.
     (job.folder / fault).touch()
     joiner = job.start("trainer-1", "--torchft")
     job.wait(lambda: not joiner.alive, "the joiner to exit", [peer])

@@ -75,7 +75,9 @@ def main() -> None:
         manager = torchft.Manager(torchft.ProcessGroupGloo(), load, save, 1)
     else:
         own = OwnTransport() if args.own_transport else None
-        manager = ftkit.Manager(state={"progress": progress, **parts}, transport=own)
+        has_copies = dist.is_initialized() and not args.shard
+        state = {"progress": progress, **parts}
+        manager = ftkit.Manager(state=state, transport=own, replicated_ranks=has_copies or None)
     net, optimizer, context = model, inner, contextlib.nullcontext()
     if args.method == "DDP":
         net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)

@@ -9,7 +9,9 @@ from typing import Any, TypeVar
 
 import torch
 from torch import nn
+from torch._functorch import config
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import _random
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 OUTSIDE = -1
@@ -159,8 +161,6 @@ def forbid_private_generators() -> None:
     By default, the compiler gives each such operator a generator of its own, which it seeds only once. Code
     that it has compiled in that way is discarded.
     """
-    from torch._functorch import config
-
     if config.graphsafe_rng_functionalization:
         config.graphsafe_rng_functionalization = False
         dynamo = sys.modules.get("torch._dynamo")
@@ -171,8 +171,6 @@ def forbid_private_generators() -> None:
 
 def keep_generators_apart(mesh: DeviceMesh) -> None:
     """Keep the first random operation on a DTensor from giving rank 0's generator to all other ranks."""
-    from torch.distributed.tensor import _random
-
     if _random._rng_tracker is None:
         _random._rng_tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
 
