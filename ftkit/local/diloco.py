@@ -28,7 +28,6 @@ from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.local.fragments import FragmentSchedule, fragments_of
 from ftkit.local.handover import Handover, RoundStage
 from ftkit.local.inner_average import InnerAverage
-from ftkit.local.last_loop import Block
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, RoundOutcome
@@ -206,8 +205,7 @@ class DiLoCo:
         self._last_save = LastSave(self._timed, trained)
         self._resumed_at: int | None = None
         """The `local_step` of the loaded checkpoint, or None if no checkpoint was loaded."""
-        self._block: Block | None = None
-        """The script's `with` statement, or None if the script has not entered it yet."""
+        self._begun = False
         self._scheduled = 0
         """The step number that the learning rate schedulers have reached.
 
@@ -218,7 +216,7 @@ class DiLoCo:
 
     def __enter__(self) -> DiLoCo:
         """Join the job and load the global parameters into the model."""
-        if self._block:
+        if self._begun:
             raise FtkitError(
                 "the context of LocalSGD or DiLoCo can be entered once only; put the loop over epochs "
                 "inside the `with` block"
@@ -228,7 +226,7 @@ class DiLoCo:
         self._global.share_rest(self._whole_model())
         if self._resumed_at is None:
             self._save_schedules()
-        self._block = Block.of_caller()
+        self._begun = True
         try:
             self._round_thread.start()
             self._adopt()
@@ -617,12 +615,9 @@ class DiLoCo:
 
         Use this for evaluation or export. The replica's own weights are restored afterwards.
 
-        These are the weights of the last round. After the last loop of the context, a replica of one rank
-        first calls `sync` if they lack its steps. Nothing is communicated otherwise. If the script's last
-        save lacks steps that a later round averages, the writer exits with an error.
+        These are the weights of the last round, and nothing is communicated. If the script's last save
+        lacks steps that `sync` or the final round then averages, the writer exits with an error.
         """
-        if self._lacks_last_steps():
-            self.sync()
         self._hold_global()
         reshard(self._modules)
         tensors = [local(t.detach()) for fragment in self._global.fragments for t in fragment.tensors]
@@ -639,12 +634,6 @@ class DiLoCo:
                 for tensor, value in zip(tensors, own, strict=True):
                     tensor.copy_(value)
 
-    def _lacks_last_steps(self) -> bool:
-        """With several ranks, only one of them may be reading the weights, and a round needs them all."""
-        may_sync = self._has_final_round and self._peers.num_ranks == 1 and not self._is_in_round
-        is_due = may_sync and bool(self._hooks) and self._has_unsent
-        return is_due and self._block is not None and self._block.has_left_last_loop()
-
     def _hold_global(self) -> None:
         """Prepare for reading the shared weights, or for writing them into the model.
 
@@ -654,7 +643,7 @@ class DiLoCo:
         In a group of several ranks, it also waits for the all-reduce. Otherwise one rank could see updated
         shared weights while another rank still sees the old ones.
         """
-        if not self._block and self._resumed_at is None:
+        if not self._begun and self._resumed_at is None:
             self._global.copy_from_model()
         held = (
             (RoundStage.COPYING, RoundStage.REDUCING) if self._peers.num_ranks > 1 else (RoundStage.COPYING,)

@@ -51,7 +51,7 @@ class _JoinsInFirstStep(diloco.DiLoCo):
     """Whether the script is in the `with` block, but has not joined yet."""
 
     def __enter__(self) -> Any:
-        if self._block or self._is_pending:
+        if self._begun or self._is_pending:
             return super().__enter__()
         refuse_overrides(self, _OWN_WAY, "sync")
         refuse_overrides(self._manager, _OWN_WAY, "allreduce should_commit start_quorum")
