@@ -58,13 +58,11 @@ def train(step):
         print(f"step {step + 1}: loss {loss:.6f}", flush=True)
 
 
-settings, step = Settings.resolve(), 0
-if settings.token is None:
+env, step = Settings.resolve(), 0
+if env.token is None:
     sys.exit("set FTKIT_TOKEN to the same secret for all members")
 with (
-    HTTPTransport(
-        token=settings.token, hides_token=True, bind=settings.bind, advertise=settings.advertise
-    ) as transport,
+    HTTPTransport(token=env.token, hides_token=True, bind=env.bind, advertise=env.advertise) as transport,
     (ftkit.ProcessGroupNCCL if device == "cuda" else ftkit.ProcessGroupGloo)() as group,
     ftkit.Membership(name, {"url": transport.address}, job="gossip") as membership,
 ):
