@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftkit.checkpoint.share import PRIVATE_BYTES
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.loop.small_state import is_scheduler
 from ftkit.preparation.attributes import LAYER
 from ftkit.preparation.torch_inside import map_instances, tensors_of
@@ -48,7 +49,7 @@ _OF_A_FRAMEWORK = {
 }
 _STATE = "state_dict()"
 _LONG = 100_000
-"""A longer container, such as a dataset, is hashed without a loop in Python."""
+"""A longer container, such as a dataset, is hashed as a whole, and its tensors get no checksums."""
 _MOST_HOLDERS = 100_000
 
 
@@ -185,12 +186,19 @@ def _mark_of(value: Any) -> object:
 
 
 def _hash_of(container: Collection[Any]) -> int:
-    """Hash a container's plain values, or else the identities of its items."""
+    """Hash a long container's values, or else the identities of its items."""
     items = [*container, *container.values()] if isinstance(container, dict) else [*container]
     try:
-        return hash(msgspec.msgpack.encode(items))
+        return hash(msgspec.msgpack.encode(items, enc_hook=_stamp_of))
     except (TypeError, ValueError, OverflowError, RecursionError):
         return hash(tuple(map(id, items)))
+
+
+def _stamp_of(value: object) -> object:
+    """Stand in for a value that is not plain. A checksum for each of a dataset's tensors would be slow."""
+    if isinstance(value, np.ndarray | np.generic):
+        return hash(value.tobytes())
+    return id(value), version_of(value) if isinstance(value, torch.Tensor) else 0
 
 
 def _without_graphs(value: Any) -> Any:

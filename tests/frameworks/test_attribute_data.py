@@ -5,9 +5,11 @@ import threading
 from collections import deque
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
+from ftkit.preparation import attribute_data
 from ftkit.preparation.attribute_data import ChangedData
 from ftkit.preparation.attributes import layers_of
 from transport.state.encoded import decode, encode
@@ -94,3 +96,16 @@ def test_an_edit_of_a_long_list_arrives_although_its_length_stays():
     source.losses[7] = 0.5
     loaded.load(saved.save(), torch.device("cpu"))
     assert joiner.losses == source.losses
+
+
+@pytest.mark.parametrize("zeros", [torch.zeros, np.zeros])
+def test_a_write_to_an_item_of_a_long_list_arrives(zeros, monkeypatch):
+    monkeypatch.setattr(attribute_data, "_LONG", 2)
+    source, joiner = Model("source"), Model("joiner")
+    for model in (source, joiner):
+        model.rows = [zeros(2) for _ in range(3)]
+    saved, loaded = source.watched(), joiner.watched()
+    assert saved.save() == []
+    source.rows[1][0] = 5
+    loaded.load(saved.save(), torch.device("cpu"))
+    assert joiner.rows[1].tolist() == [5, 0]
