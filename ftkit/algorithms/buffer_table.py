@@ -131,16 +131,22 @@ class Backup:
 
     def restore_quickly(self) -> None:
         """Restore the buffers without waiting for a GPU. The caller has undone any assignment of a buffer."""
+        if (in_place := self._unmoved()) is None:
+            self.restore(compares=False)
+        else:
+            with torch.inference_mode():
+                copy_all(*in_place)
+
+    def _unmoved(self) -> tuple[list[torch.Tensor], list[torch.Tensor]] | None:
+        """Return the aliases and the copies, if each buffer still has its memory and its layout."""
         with suppress(RuntimeError):  # A CUDA graph has taken back the memory of a buffer.
             if self._in_place is not None:
                 tensors, aliases, copies = self._in_place
                 addresses = torch.Tensor.data_ptr
                 is_alike = [*map(addresses, tensors)] == [*map(addresses, aliases)]
                 if is_alike and [*map(_LAYOUT, tensors)] == [*map(_LAYOUT, copies)]:
-                    with torch.inference_mode():
-                        copy_all(aliases, copies)
-                    return
-        self.restore(compares=False)
+                    return aliases, copies
+        return None
 
     def restore(self, *, compares: bool = True) -> None:
         """Restore the buffers from the copies. `compares` spares unchanged ones, but waits for a GPU.
