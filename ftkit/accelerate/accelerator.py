@@ -409,7 +409,7 @@ class _Loader(PreparedLoader, LoaderState):
                 self.end_of_dataloader = self.is_at_end
                 if self.trains and self.is_at_end:
                     # `gather_for_metrics` drops the padding, which is laid out for the planned replicas.
-                    is_planned = manager.num_participants() == manager.planned_replicas()
+                    is_planned = len(manager.members()) == manager.planned_replicas()
                     self.remainder = padded_at if is_planned else 0
                 if self._device is not None:
                     batch = send_to_device(batch, self._device, non_blocking=self._non_blocking)
