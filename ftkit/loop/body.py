@@ -178,7 +178,7 @@ class Body(Feature):
 
     def on_commit(self) -> None:
         """Keep what the body has done."""
-        was_probe = self._is_probe and not self._is_repeat
+        was_probe = self._is_probe and self._count.bit_count() == 1
         self.end()
         if was_probe and self._has_rest:
             self._update = [_Kept(one, one.save(), None) for one, is_large in self._entries() if is_large]
