@@ -17,9 +17,13 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
 from ftkit.errors import CheckpointError
 from ftkit.local.handover import Handover
-from ftkit.local.script_state import TENSOR_HOLDERS, LoopPoint, ScriptState
+from ftkit.local.script_state import LoopPoint, ScriptState
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.state.registry import can_be_sent
@@ -174,9 +178,8 @@ class InnerState:
     def _has_counters(self) -> bool:
         """Return whether the state may hold a value that the script advances, and thus needs a dry run."""
         objects = self._peers.objects.values()
-        others = [
-            one for one in objects if not isinstance(one, TENSOR_HOLDERS) and one not in self._schedulers
-        ]
+        holders = nn.Module, Optimizer, DataLoader
+        others = [one for one in objects if not isinstance(one, holders) and one not in self._schedulers]
         return bool(others) if objects else self._peers.inner is not None
 
     def _fitted(self, saved: object, first_rates: list[str]) -> object:

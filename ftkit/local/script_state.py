@@ -44,9 +44,6 @@ logger = logging.getLogger(__name__)
 _TENSOR = torch.empty(0, device="cpu")
 """Stands for a tensor in a copy of the state that must not keep the tensor's memory."""
 
-TENSOR_HOLDERS = (torch.nn.Module, Optimizer, DataLoader)
-"""The objects that need no dry run to catch up."""
-
 
 class LoopPoint(enum.IntEnum):
     """Where the script is while ftkit saves or loads its state. Checkpoints store the values."""
