@@ -16,7 +16,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
 
@@ -33,6 +33,10 @@ parser.add_argument("--folder")
 parser.add_argument("--dies", action="store_true", help="in the first evaluation, or in the test afterwards")
 parser.add_argument("--by-hand", action="store_true", help="the model collects its outputs")
 parser.add_argument("--afterwards", type=int, help="this many processes also evaluate after the training")
+parser.add_argument(
+    "--by-rank", action="store_true", help="a sampler divides the evaluation within a replica"
+)
+parser.add_argument("--draws", action="store_true", help="one late batch draws a random number")
 args = parser.parse_args()
 calls = []
 """The names of the calls that the script has begun after its training."""
@@ -77,6 +81,8 @@ class Net(nn.Module):
             if calls:
                 time.sleep(0.1)  # The peers' results need time to arrive.
             say(evaluated=number.tolist(), during=calls[-1] if calls else None)
+            if args.draws and 20 in number:
+                torch.rand(())
             if args.by_hand:
                 self.collected += number.tolist()
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
@@ -214,6 +220,17 @@ def with_loop(net):
     *trained, held_out = objects(net)
     with ftkit.Manager() as manager:
         own_loop(net, manager, manager.epochs(2), *ftkit.prepare(manager, *trained), held_out)
+
+
+def with_fsdp2(net):
+    torch.distributed.init_process_group("gloo")
+    by_rank = DistributedSampler(HELD_OUT, shuffle=False) if args.by_rank else None
+    training = DataLoader(TRAINING, 2, sampler=DistributedSampler(TRAINING))
+    with ftkit.Manager() as manager:
+        mesh = torch.distributed.init_device_mesh("cpu", (torch.distributed.get_world_size(),))
+        ftkit.fully_shard(manager, net, units=[net.layer], mesh=mesh)
+        trained = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1), training)
+        own_loop(net, manager, manager.epochs(2), *trained, DataLoader(HELD_OUT, BATCH, sampler=by_rank))
 
 
 def with_accelerate(net):

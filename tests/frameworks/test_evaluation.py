@@ -28,10 +28,9 @@ def run(cluster, etcd_url, tmp_path, changed_command):
         survivors = []
         for number in range(replicas):
             words = f"trainer-{number}", "--interface", interface, "--folder", tmp_path, *flags
-            if number == dying:
-                job.start(*words, "--dies")
-            else:
-                survivors += job.start_ranks(*words, ranks=ranks) if ranks > 1 else [job.start(*words)]
+            words += ("--dies",) * (number == dying)
+            started = job.start_ranks(*words, ranks=ranks) if ranks > 1 else [job.start(*words)]
+            survivors += [] if number == dying else started
         job.wait_end(survivors, 240)
         evaluated = [[], []]
         for process in survivors:
@@ -62,6 +61,32 @@ def test_the_ranks_of_two_replicas_evaluate_each_sample_once(run, interface):
     _, evaluated = run(interface, ranks=2)
     padding = SAMPLES[:3] if interface == "trainer" else []  # Accelerate fills a group's last batch.
     assert evaluated == [sorted(SAMPLES + padding)] * 2
+
+
+def test_the_ranks_of_sharded_replicas_divide_the_batches_if_the_sampler_does(run):
+    """All ranks of the first replica run the first batch, and a rank with a shorter share runs the last."""
+    _, evaluated = run("fsdp2", "--by-rank", ranks=2)
+    assert evaluated == [sorted(SAMPLES + SAMPLES[:4] + SAMPLES[36:])] * 2
+
+
+@pytest.mark.extended
+def test_the_ranks_of_a_sharded_replica_otherwise_evaluate_the_same_batches(run):
+    assert run("fsdp2", ranks=2)[1] == [sorted(2 * SAMPLES)] * 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("flags", [(), ("--by-rank",)], ids=["by replica", "by rank"])
+def test_a_sharded_replica_evaluates_the_share_of_a_lost_one(run, flags):
+    _, (first, second) = run("fsdp2", *flags, ranks=2, dying=0)
+    assert {*first} == {*SAMPLES[4:]}
+    assert {*second} == {*SAMPLES}
+
+
+@pytest.mark.extended
+def test_the_ranks_of_a_sharded_replica_stay_in_step_if_the_division_is_given_up(run):
+    survivors, _ = run("fsdp2", "--by-rank", "--draws", ranks=2)
+    for process in survivors:
+        assert {n for row in process.rows() for n in row.get("evaluated", ())} >= {*SAMPLES[4:]}
 
 
 @pytest.mark.extended

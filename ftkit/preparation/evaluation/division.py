@@ -48,10 +48,13 @@ def worker_of(manager: Manager, *, by_group: bool) -> tuple[str, int]:
     return (manager.replica_id, rank) if by_group else (f"{manager.replica_id}/{rank}", 0)
 
 
-def can_exchange(manager: Manager) -> bool:
-    """Return whether this rank holds the job's whole model, and is between two steps with its peers."""
+def can_exchange(manager: Manager, *, with_shards: bool = False) -> bool:
+    """Return whether this rank is between two steps with its peers.
+
+    The ranks of a sharded replica need equal numbers of passes. `with_shards` says that they will get those.
+    """
     runtime = adapter_interface(manager)
-    is_sharded = runtime.copies < manager.settings.group_world_size  # Its ranks need equal passes.
+    is_sharded = not with_shards and runtime.copies < manager.settings.group_world_size
     is_repeated = loops_of(manager).script.state is State.REPEATED_HEAD
     is_outside = runtime.closed or not manager.quorum_id or runtime.is_left_out(on_all_ranks=True)
     return not (is_sharded or is_repeated or is_outside or runtime.in_step or trains_locally(manager))
@@ -96,15 +99,9 @@ class DividedPass(EvaluationPass):
     def begin(self, *claims: object) -> bool:
         """Return whether the replicas have equal weights, data and `claims`. If not, use the loader as is."""
         manager = self._manager
-        if not can_exchange(manager):
+        if not self._agree(claims) or len(self._workers) == 1:
             return False
-        claim = ""
-        if len(self) > 1 and manager.num_participants() * self._runtime.copies > 1:
-            weights = hash_of_weights(state_of(manager).models())
-            claim = hash_of(manager.current_step(), weights, self._indices, claims)
-        if not self._exchange(claim) or len(self._workers) == 1:
-            return False
-        self._share = [position for position in self._deal([*range(len(self))]) if position]
+        self._share = self._deal([*range(len(self))])
         with seeded(self._worker, global_generators()):
             self._loading = self._load([0, *self._share])
             self._first = next(self._loading)
@@ -114,11 +111,28 @@ class DividedPass(EvaluationPass):
         self._draw_seed()
         return True
 
+    def _agree(self, claims: object) -> bool:
+        if not can_exchange(self._manager):
+            return False
+        has_peers = self._manager.num_participants() * self._runtime.copies > 1
+        return self._exchange(self._claim(claims) if has_peers else "")
+
+    def _claim(self, claims: object) -> str:
+        if len(self) < 2:
+            return ""
+        weights = hash_of_weights(state_of(self._manager).models())
+        return hash_of(self._manager.current_step(), weights, self._indices, claims)
+
+    def _probes(self) -> bool:
+        """Return whether this rank evaluates the first batch before its peers do."""
+        return self._workers[0] == self._worker
+
     def batches(self) -> Generator[tuple[int, Any], None, None]:
         """Yield this rank's batches with their positions. The caller enters their results in `results`."""
-        probe = [0] if self._workers[0] == self._worker else []
+        probe = [0] if self._probes() else []
+        sent = probe if self._workers[0] == self._worker else []
         is_pure = yield from self._evaluate(probe, iter([self._first]))
-        if not (self._send(probe, is_pure and self._results_fit()) and 0 in self.results):
+        if not (self._send(sent, is_pure and self._results_fit()) and 0 in self.results):
             self._loading = iter(())
             # If the batch runs a collective, either all replicas must take part in it, or none.
             yield from self._evaluate([] if probe else [0], iter([self._first]))
@@ -126,16 +140,20 @@ class DividedPass(EvaluationPass):
         share, loading = self._share, self._loading
         while self._missing():
             is_pure = yield from self._evaluate(share, loading)
-            share = self._deal(self._missing()) if self._send(share, is_pure) else self._alone()
+            share = self._deal(self._missing()) if self._send(share, is_pure) else self._alone(share)
             loading = self._load(share)
 
     def _missing(self) -> list[int]:
         return [position for position in range(len(self)) if position not in self.results]
 
     def _deal(self, positions: list[int]) -> list[int]:
-        return positions[self._workers.index(self._worker) :: len(self._workers)]
+        return self._share_of(self._worker, positions)
 
-    def _alone(self) -> list[int]:
+    def _share_of(self, worker: str, positions: list[int]) -> list[int]:
+        """Return a worker's positions, without the first batch, which is evaluated beforehand."""
+        return [at for at in positions[self._workers.index(worker) :: len(self._workers)] if at]
+
+    def _alone(self, _unsent: list[int]) -> list[int]:
         self._workers = []
         return self._missing()
 

@@ -12,11 +12,12 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from ftkit.data.sources.sharding import unsharded
+from ftkit.data.sources.sharding import sharder_of, unsharded, world_size_of
 from ftkit.data.sources.streamed import iterate_whole
 from ftkit.errors import ConfigError
-from ftkit.manager import adapter_interface
+from ftkit.manager import Manager, adapter_interface
 from ftkit.preparation.evaluation.division import DividedPass
+from ftkit.preparation.evaluation.sharded import ShardedPass
 from ftkit.preparation.parts.planned_sum import PlannedSum, evaluating, unused_sums
 
 _WITH_GRADIENTS = (
@@ -28,6 +29,17 @@ _WITH_GRADIENTS = (
 def is_loader(value: object) -> bool:
     """Return whether `value` is torch's loader, a prepared one, or Fabric's wrapper of that."""
     return issubclass(type(value), DataLoader) or hasattr(type(value), "begin_evaluation")
+
+
+def _pass_over(source: Any, manager: Manager, *, is_prepared: bool) -> DividedPass:
+    """Return a pass. The ranks of a sharded replica get different batches only if its sampler says so."""
+    ranks = manager.settings.group_world_size
+    sampler = None if is_prepared else sharder_of(source)
+    by_group = sampler is None or world_size_of(sampler) != ranks
+    with nullcontext() if source is None else unsharded(source):
+        if adapter_interface(manager).copies < ranks:
+            return ShardedPass(manager, source, lambda: None, by_group=by_group)
+        return DividedPass(manager, source, lambda: None)
 
 
 def evaluate(loader: Any) -> Iterator[Any]:
@@ -52,8 +64,7 @@ def evaluate(loader: Any) -> Iterator[Any]:
         yield batch if move is None or device is None else move(batch, device)
 
     with evaluating(sums, record):
-        with nullcontext() if source is None else unsharded(source):
-            division = DividedPass(sums[-1].manager, source, lambda: None) if sums else None
+        division = _pass_over(source, sums[-1].manager, is_prepared=is_prepared) if sums else None
         if division is None or not division.begin(len(sums)):
             yield from loader if is_prepared else iterate_whole(loader)
         else:
