@@ -81,11 +81,13 @@ def _pair(interface: str, plan: Plan, *, is_swapped: bool) -> dict[str, dict[str
     runs = {}
     for system in reversed(SYSTEMS) if is_swapped else SYSTEMS:
         with scratch() as folder:
-            first = _run(system, interface, plan, folder)
+            steps = _run(system, interface, plan, folder)
             (folder / SLOW_MARK).touch()
-            runs[system] = first, _run(system, interface, plan._replace(epochs=plan.epochs + 1), folder)
-    for theirs, ours, epochs in zip(runs["torchrun"], runs["ftkit"], (plan.epochs, 1), strict=True):
-        check_work(theirs, ours, epochs * plan.epoch_steps, has_same_order=interface != "diloco")
+            runs[system] = steps, _run(system, interface, plan._replace(epochs=plan.epochs + 1), folder)
+    theirs, ours = runs["torchrun"], runs["ftkit"]
+    check_work(theirs[0], ours[0], plan.epochs * plan.epoch_steps, has_same_order=interface != "diloco")
+    # After a resume under DDP, Lightning starts its workers before it sets the epoch, so they read epoch 0.
+    check_work(theirs[1], ours[1], plan.epoch_steps, has_same_order=interface not in ("diloco", "lightning"))
     return {system: figures(plan, *runs[system]) for system in SYSTEMS}
 
 
