@@ -8,7 +8,7 @@
     python scripts/chaos.py --kinds                             list the kinds of faults
     python scripts/chaos.py --audit                             add total losses, and check all viewers
     python scripts/chaos.py --planned-batch                     use the planned batch, and check the weights
-    make soak MINUTES=30                                        run a long test with each kind of batch
+    make nightly-soak-planned MINUTES=30                        run a long test with the planned batch
 
 The script starts an etcd and replica groups that run train_lm.py. Each group has its own `ftkit launch`, as
 it would on its own host. Faults begin after a fault-free period that measures the baseline speed. At the end,

@@ -1,12 +1,12 @@
-"""Run all tiers of the tests in order, and print one table of their results.
+"""Run the pieces of the nightly or the release tier in order, and print one table of their results.
 
-python scripts/tiers.py
-python scripts/tiers.py chaos emulated
+python scripts/tiers.py nightly
+python scripts/tiers.py release nightly-chaos release-deploy
 
-Each tier is a target of the Makefile, and keeps its results and its log in a folder below build/tiers. The
-next call continues a tier that was interrupted. It leaves out a tier that has passed, even on an earlier
-commit. A tier that has failed continues only after a new commit, with the tests that have not passed. To run
-a tier again from its beginning, delete its folder.
+Each piece is a target of the Makefile, and keeps its results and its log in a folder below build/tiers. The
+next call continues a piece that was interrupted. It leaves out a piece that has passed, even on an earlier
+commit. A piece that has failed continues only after a new commit, with the tests that have not passed. To run
+a piece again from its beginning, delete its folder.
 """
 
 from __future__ import annotations
@@ -34,26 +34,30 @@ _TEARDOWN_S = 30
 _PYTEST = "ARGS=--results={folder}/tests.jsonl --resume --commit={commit}"
 _JOURNALS = "JOURNALS={folder}"
 
-TIERS: dict[str, list[str]] = {
-    "check-all": [_PYTEST],
-    "chaos": [_PYTEST],
-    "soak-shrinking": [],
-    "soak-planned": [],
+_NIGHTLY: dict[str, list[str]] = {
+    "nightly-tests": [_PYTEST],
+    "nightly-chaos": [_PYTEST],
+    "nightly-soak-shrinking": [],
+    "nightly-soak-planned": [],
     "emulated": [_PYTEST],
-    "check-deploy": [_PYTEST],
-    "oldest": [_PYTEST, "PYTHON=python3.10"],
-    "newest": [_PYTEST],
-    "generated-pairs": [_JOURNALS],
-    "generated-points": [_JOURNALS],
-    "generated-ports": [_JOURNALS],
-    "generated-seeds": [_JOURNALS],
+}
+PIECES: dict[str, list[str]] = _NIGHTLY | {
+    "release-deploy": [_PYTEST],
+    "release-oldest": [_PYTEST, "PYTHON=python3.10"],
+    "release-newest": [_PYTEST],
+    "release-pairs": [_JOURNALS],
+    "release-points": [_JOURNALS],
+    "release-ports": [_JOURNALS],
+    "release-seeds": [_JOURNALS],
 }
 """The targets in their order, each with the variables that make it continue after a repair."""
+
+TIERS = {"nightly": [*_NIGHTLY], "release": [*PIECES]}
 
 
 @dataclass
 class State:
-    """What all calls have done of one tier."""
+    """What all calls have done of one piece."""
 
     commits: list[str] = field(default_factory=list)
     seconds: float = 0.0
@@ -61,7 +65,7 @@ class State:
     """The exit code of the latest call of make, or None if that call was interrupted."""
 
 
-class Tier:
+class Piece:
     """One target of the Makefile, and its folder."""
 
     def __init__(self, root: Path, name: str) -> None:
@@ -91,11 +95,11 @@ class Tier:
         if self.state.exit_code is None:
             return "interrupted" if self.state.commits else "not run"
         counts = self.counts()
-        has_checked_nothing = _PYTEST in TIERS[self.name] and not counts["passed"]
+        has_checked_nothing = _PYTEST in PIECES[self.name] and not counts["passed"]
         return "failed" if self.state.exit_code or counts["failed"] or has_checked_nothing else "passed"
 
     def is_due(self, commit: str) -> bool:
-        """Return whether the tier must run. No failure is retried on the same commit."""
+        """Return whether the piece must run. No failure is retried on the same commit."""
         verdict = self.verdict()
         return verdict != "passed" and not (verdict == "failed" and self.state.commits[-1] == commit)
 
@@ -105,8 +109,8 @@ class Tier:
             self.state.commits.append(commit)
         self.state.exit_code = None
         self._save()
-        variables = [variable.format(folder=self._folder, commit=commit) for variable in TIERS[self.name]]
-        command = ["make", self.name, "ARGS=", *variables]  # `make tiers` would pass its own ARGS on.
+        variables = [variable.format(folder=self._folder, commit=commit) for variable in PIECES[self.name]]
+        command = ["make", self.name, "ARGS=", *variables]  # make would pass the tier's ARGS on.
         print(f"{self.name} begins; its output goes to {self.log}", flush=True)
         with self.log.open("a") as log:
             make = subprocess.Popen(
@@ -148,7 +152,7 @@ class Tier:
 
 
 def _stop(make: subprocess.Popen[bytes]) -> None:
-    """Stop a tier that still runs. A recipe's shell would not pass a signal on, so its group gets it."""
+    """Stop a piece that still runs. A recipe's shell would not pass a signal on, so its group gets it."""
     if make.poll() is not None:
         return
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:  # Only after SIGINT does pytest tear down.
@@ -160,61 +164,64 @@ def _stop(make: subprocess.Popen[bytes]) -> None:
     make.wait()
 
 
-def report(tiers: list[Tier], commit: str) -> str:
+def report(pieces: list[Piece], commit: str) -> str:
     """Return the table, followed by the failed tests and the reason for each skip."""
-    rows = [["tier", "result", "commits", "minutes", "passed", "failed", "skipped"], ["---"] * 7]
+    rows = [["piece", "result", "commits", "minutes", "passed", "failed", "skipped"], ["---"] * 7]
     notes = []
-    for tier in tiers:
-        counts = tier.counts()
+    for piece in pieces:
+        counts = piece.counts()
         numbers = [f"{counts[outcome]:,}" if counts else "" for outcome in ("passed", "failed", "skipped")]
-        minutes = f"{tier.state.seconds / 60:.0f}" if tier.state.commits else ""
-        rows.append([tier.name, tier.verdict(), ", ".join(tier.state.commits), minutes, *numbers])
-        tests = tier.tests()
-        if tier.verdict() == "failed":
-            notes.append(f"* {tier.name} has failed; see {tier.log}")
-        notes += [f"* {tier.name} failed in {one['test']}" for one in tests if one["outcome"] == "failed"]
+        minutes = f"{piece.state.seconds / 60:.0f}" if piece.state.commits else ""
+        rows.append([piece.name, piece.verdict(), ", ".join(piece.state.commits), minutes, *numbers])
+        tests = piece.tests()
+        if piece.verdict() == "failed":
+            notes.append(f"* {piece.name} has failed; see {piece.log}")
+        notes += [f"* {piece.name} failed in {one['test']}" for one in tests if one["outcome"] == "failed"]
         reasons = Counter(one["reason"] for one in tests if one["outcome"] == "skipped")
-        notes += [f"* {tier.name} skipped {number}: {reason}" for reason, number in reasons.most_common()]
-    if earlier := [tier.name for tier in tiers if set(tier.state.commits) - {commit}]:
-        notes.append(f"* These tiers have results from other commits than {commit}: {', '.join(earlier)}")
+        notes += [f"* {piece.name} skipped {number}: {reason}" for reason, number in reasons.most_common()]
+    if earlier := [piece.name for piece in pieces if set(piece.state.commits) - {commit}]:
+        notes.append(f"* These pieces have results from other commits than {commit}: {', '.join(earlier)}")
     return "\n".join(["", *(f"| {' | '.join(row)} |" for row in rows), "", *notes])
 
 
-def run(root: Path, chosen: list[str]) -> int:
-    """Run the chosen tiers that are due, and print the table of all tiers. Return 0 if the chosen passed."""
+def run(root: Path, tier: str, chosen: list[str]) -> int:
+    """Run the chosen pieces that are due, and print the whole tier's table. Return 0 if the chosen passed."""
 
     def git(*words: str) -> str:
         return subprocess.check_output(["git", *words], cwd=root, text=True).strip()
 
-    tiers = [Tier(root, name) for name in TIERS]
-    wanted = [tier for tier in tiers if tier.name in chosen]
+    pieces = [Piece(root, name) for name in TIERS[tier]]
+    wanted = [piece for piece in pieces if piece.name in chosen]
     commit = git("rev-parse", "--short=8", "HEAD")
     try:
-        for tier in wanted:
+        for piece in wanted:
             if git("status", "--porcelain"):
                 print("Commit your changes first, because each result names its commit.", file=sys.stderr)
                 return 2
             commit = git("rev-parse", "--short=8", "HEAD")
-            if tier.is_due(commit):
-                tier.run(commit)
+            if piece.is_due(commit):
+                piece.run(commit)
     except KeyboardInterrupt:
         print("The run was interrupted. The same command continues it.", file=sys.stderr)
     finally:
-        print(report(tiers, commit))
-    return int(any(tier.verdict() != "passed" for tier in wanted))
+        print(report(pieces, commit))
+    return int(any(piece.verdict() != "passed" for piece in wanted))
 
 
 def main() -> int:
     """Parse the command line and run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("tiers", nargs="*", metavar="TIER", help="run only these tiers")
-    chosen = parser.parse_args().tiers or [*TIERS]
-    if unknown := set(chosen) - set(TIERS):
-        parser.error(f"{', '.join(sorted(unknown))} is not among the tiers, which are {', '.join(TIERS)}")
+    parser.add_argument("tier", choices=TIERS)
+    parser.add_argument("pieces", nargs="*", metavar="PIECE", help="run only these pieces of the tier")
+    arguments = parser.parse_args()
+    known = TIERS[arguments.tier]
+    chosen = arguments.pieces or known
+    if unknown := set(chosen) - set(known):
+        parser.error(f"{', '.join(sorted(unknown))} is not among the tier's pieces: {', '.join(known)}")
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
-    return run(ROOT, chosen)
+    return run(ROOT, arguments.tier, chosen)
 
 
 if __name__ == "__main__":

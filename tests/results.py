@@ -7,7 +7,7 @@ succeeds. An edit of any file that git does not ignore, or another version of a 
 `scripts/tiers.py` adds `--commit HASH`, with which the total continues after a repair. The run then leaves
 out the tests that have passed on any commit, and those that have failed on this one.
 
-`--piece K/N` runs only the K-th of N pieces, so that N machines can divide a tier.
+`--piece K/N` runs only the K-th of N parts of the tests, so that N machines can divide them.
 """
 
 from __future__ import annotations
@@ -201,5 +201,5 @@ class Results:
             terminalreporter.write_line(f"To run them all again, delete {self._path}.")
 
 
-if __name__ == "__main__":  # `make generated` names its journals after the code.
+if __name__ == "__main__":  # The Makefile names the searches' journals after the code.
     print(fingerprint(Path.cwd()))

@@ -2,20 +2,23 @@
 
 Every run has the remaining unit tests, the slow tests that are cheap or not measured yet (`times.py`), and
 those in `ALWAYS`. The other slow tests are dealt into `SHARES` shares, and the seed chooses one. It also
-chooses a few extended and long tests, so that a stale one is noticed without running those tiers whole.
+chooses a few extended and long tests, so that a stale one is noticed without the nightly tier.
 """
 
 from __future__ import annotations
 
+import math
 import random
+from collections import Counter
 
 import pytest
 
-from tests import sample, times
+from tests import times
 
 SHARES = 12
 SAMPLED = 2
 CHEAP_S = 0.5
+SHORT_S, LONGEST_S = 400, 900
 _ROW = "test_a_fixed_row_equals_plain_torch"
 ALWAYS = {
     # Each of these guards against a wrong training result that no cheap test would notice.
@@ -77,6 +80,29 @@ def _names(item: pytest.Item) -> set[str]:
     return {item.name, times.function_of(item.name)}
 
 
+def limit_s(item: pytest.Item) -> float:
+    """Return the time limit of a test."""
+    marker = item.get_closest_marker("timeout")
+    return float(marker.args[0] if marker else item.config.getini("timeout"))
+
+
+def ordered(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
+    """Order the longer tests, so that the first few of them end in time.
+
+    Of the tests with a limit above `SHORT_S`, only one is kept, and it comes first. A function with n cases
+    is chosen as often as √n functions with one case.
+    """
+    cases = Counter(item.nodeid.partition("[")[0] for item in items)
+
+    def position(item: pytest.Item) -> float:
+        chance = random.Random(f"{seed} {item.nodeid}").random()
+        return chance * math.sqrt(cases[item.nodeid.partition("[")[0]])
+
+    items = sorted(items, key=position)
+    first = [item for item in items if SHORT_S < limit_s(item) <= LONGEST_S][:1]
+    return first + [item for item in items if limit_s(item) <= SHORT_S]
+
+
 def choose(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
     """Return the tests for a seed. The sampled ones come first, because one of them may take minutes."""
     longer = []
@@ -96,7 +122,7 @@ def choose(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
             turn += 1
             if turn % SHARES == 0:
                 chosen.append(item)
-    return sample.ordered(longer, seed)[:SAMPLED] + chosen
+    return ordered(longer, seed)[:SAMPLED] + chosen
 
 
 @pytest.hookimpl(trylast=True)

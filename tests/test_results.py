@@ -1,7 +1,6 @@
 """A run in pieces gives the verdict of a whole run, and never counts a result of other code."""
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -79,19 +78,15 @@ def test_the_stored_times_add_up_the_latest_passes_of_a_function():
 
 
 @pytest.mark.slow
-def test_the_weekly_workflow_runs_each_long_target_and_each_test_in_one_piece(tmp_path):
+def test_the_nightly_workflow_runs_each_test_in_one_piece(tmp_path):
     root = Path(__file__).parents[1]
-    calls = yaml.safe_load((root / ".github/workflows/long.yml").read_text())["jobs"]["piece"]["strategy"]
+    calls = yaml.safe_load((root / ".github/workflows/nightly.yml").read_text())["jobs"]["piece"]["strategy"]
     calls = [call.split() for call in calls["matrix"]["make"]]
-    makefile = (root / "Makefile").read_text()
-    targets = re.findall(r"^#   make (\S+)", makefile.partition("# Long tests:")[2].partition("#\n")[0], re.M)
-    searches = re.search("SEARCHES := (.*)", makefile)[1].split()
-    assert {call[0] for call in calls} == {*targets, *searches, "emulated"} - {"generated"}
 
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "test_all.py").write_text("".join(f"def test_{number}(): pass\n" for number in range(40)))
     path, env = tmp_path / "results.jsonl", os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    for _, argument in (call for call in calls if call[0] == "check-all"):
+    for _, argument in (call for call in calls if call[0] == "nightly-tests"):
         words = ["-p", "tests.results", f"--results={path}", argument.removeprefix("ARGS="), tmp_path]
         subprocess.run([sys.executable, "-m", "pytest", *words], cwd=root, env=env, check=True)
     tests = [record["test"] for record in results.read(path)]

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from tests import share, times
 
 
-def item(name, *markers):
-    marks = dict.fromkeys((*markers, "timeout"), SimpleNamespace(args=[120]))
+def item(name, *markers, limit=120):
+    marks = dict.fromkeys((*markers, "timeout"), SimpleNamespace(args=[limit]))
     return SimpleNamespace(name=name, nodeid=name, get_closest_marker=marks.get)
 
 
@@ -29,3 +29,9 @@ def test_the_seed_chooses_a_few_tests_of_the_longer_tiers():
     one, again, other = (share.choose(items, seed) for seed in "aab")
     assert one == again != other
     assert len(one) == share.SAMPLED
+
+
+def test_one_long_test_comes_first_and_an_endless_one_is_left_out():
+    items = [item(f"short[{number}]") for number in range(50)]
+    items += [item("endless", limit=3600), *(item(f"long[{number}]", limit=600) for number in range(5))]
+    assert [one.name.partition("[")[0] for one in share.ordered(items, "a")] == ["long"] + 50 * ["short"]

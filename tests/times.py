@@ -2,8 +2,8 @@
 
 `times.tsv` has a row for each test function that takes noticeable time, with the sums over its cases. A
 function without a row counts as free, so a new test runs until it is measured. The first test that needs a
-shared fixture or a fork server is charged for its start. After `make check` on an idle machine, this command
-rewrites the file:
+shared fixture or a fork server is charged for its start. After `scripts/check` on an idle machine, this
+command rewrites the file:
 
     python -m tests.times build/results/check.jsonl
 """

@@ -11,7 +11,7 @@ is_marked = False
 def limit(seconds: float, *, relaxed: float | None = None) -> float:
     """Return the bound for a latency that must stay below `seconds` on an idle machine.
 
-    `make timing` runs the marked tests one at a time with the exact bound. All other runs allow five more
+    `pytest --timing` uses the exact bound, and needs an idle machine. All other runs allow five more
     seconds, so a busy machine passes and a wait for a long timeout still fails. If the mistake would
     cost less than that, pass a `relaxed` bound below its cost, or the assertion could not fail in those runs.
     """

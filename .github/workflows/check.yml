@@ -22,7 +22,7 @@ jobs:
       matrix:
         include:
           - { name: pinned, python: "3.11", command: .ci/run }
-          - { name: oldest, python: "3.10", command: make oldest }
+          - { name: oldest, python: "3.10", command: make release-oldest }
           - { name: newest, python: "3.15", command: make quick-with TORCH=2.16.0 }
     steps:
       - uses: actions/checkout@v6

@@ -1,6 +1,6 @@
 """Find the programs that the deployment tests need, and install those that are missing.
 
-A program that cannot be installed fails the test. It does not skip it, because `make check-deploy` must not
+A program that cannot be installed fails the test. It does not skip it, because `make release-deploy` must not
 report success for a deployment that it did not run.
 """
 

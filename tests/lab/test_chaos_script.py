@@ -1,4 +1,4 @@
-"""Short runs of scripts/chaos.py on a real job. `make chaos` runs the long versions."""
+"""Short runs of scripts/chaos.py on a real job. `make nightly-chaos` runs the long versions."""
 
 from __future__ import annotations
 

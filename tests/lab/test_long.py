@@ -1,4 +1,4 @@
-"""The long chaos tests, which run with `make chaos` or `pytest -m long`."""
+"""The long chaos tests, which run with `make nightly-chaos` or `pytest -m long`."""
 
 from __future__ import annotations
 

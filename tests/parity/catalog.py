@@ -44,7 +44,7 @@ class Situation:
     starts_late: bool = False
     """Without a fault, replica 1 starts late in a job with `min_replicas=1` and `expected_replicas=2`."""
     extended: bool = False
-    """Whether only `make check-all` runs the situation."""
+    """Whether the situation's tests are marked `extended`."""
     arguments: dict = field(default_factory=dict)
     layout: str = "single"
     """A situation that names another layout runs only in that one."""

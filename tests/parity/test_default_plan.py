@@ -11,7 +11,7 @@ from tests.parity import harness, planned
 from tests.parity.rules import REFUSED, ROUNDED, SITUATIONS
 
 SAMPLE = ("batch_norm_statistics", "sync_batch_norm", "momentum_encoder_updated_in_forward")
-"""The situations that `make check` runs."""
+"""The situations that are not marked `extended`."""
 UNLIKE_TORCH = (
     # These shuffle with the global generators, which a plan seeds.
     "accelerate_dispatches_the_stream_of_rank_zero",

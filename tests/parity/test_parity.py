@@ -14,11 +14,11 @@ from tests.parity.catalog import KINDS, Situation, situations
 
 SITUATIONS = situations()
 PER_KIND = 3
-"""How many situations of each kind `make check` runs per framework."""
+"""How many situations of each kind and framework are not marked `extended`."""
 SAMPLE = 3
-"""How many situations `make check` runs in each layout with several ranks per group."""
+"""How many situations are not marked `extended` in each layout with several ranks per replica."""
 STEADY = ("with_lightning", "with_hugging_face")
-"""The modules of which `make check` runs one situation without a fault."""
+"""The modules of which one situation without a fault is not marked `extended`."""
 REPEATS = """
     dataloader_drop_last shuffled_stream_over_three_epochs drop_last_with_a_remainder short_last_batch
     sync_batchnorm_flag strategy_finds_unused_parameters"""

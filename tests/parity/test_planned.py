@@ -17,7 +17,7 @@ SAMPLE = (
     "accumulation_with_a_remainder_and_clipping",
     "shuffled_epochs_hold_each_sample_once",
 )
-"""The situations that `make check` runs."""
+"""The situations that are not marked `extended`."""
 ADVISED = [
     "layer_that_clamps_its_weight_in_forward",
     "momentum_encoder_updated_in_forward",

@@ -13,7 +13,7 @@ from tests.parity.catalog import MOMENTS, Situation
 
 SEEDS = range(*map(int, os.environ.get("PARITY_SEEDS", "0:8").split(":")))
 IN_CHECK = (0, 2, 5, 7)
-"""The seeds that `make check` runs. They cover each moment and each victim."""
+"""The seeds that are not marked `extended`. They cover each moment and each victim."""
 
 LAYERS = ["checkpoint", "complex", "dropout", "experts", "frozen", "spectral_norm", "tied", "transposed"]
 LAYERS += ["batch_norm", "codebook", "growing_buffer"]

@@ -1,6 +1,6 @@
-"""`make tiers` continues a stopped run, and says "passed" only of a tier whose tests have all passed.
+"""A long tier continues a stopped run, and says "passed" only of a piece whose tests have all passed.
 
-The tests run the real make, git and pytest on a project whose Makefile has tiny tiers.
+The tests run the real make, git and pytest on a project whose Makefile has tiny pieces.
 """
 
 import os
@@ -21,11 +21,11 @@ pytestmark = pytest.mark.slow
 MAKEFILE = f"""
 export PYTEST_DISABLE_PLUGIN_AUTOLOAD = 1
 export PYTHONPATH = {ROOT}
-chaos emulated:
-\t@{sys.executable} -m pytest -p tests.results test_$@.py $(ARGS)
-soak-planned:
+nightly-chaos emulated:
+\t@{sys.executable} -m pytest -p tests.results test_$(@:nightly-%=%).py $(ARGS)
+nightly-soak-planned:
 \t@echo soak$(ARGS) >>build/ran; test ! -e build/broken
-soak-shrinking:
+nightly-soak-shrinking:
 \t@sleep 60 & echo $$! >build/pid; sleep 1; kill -TERM $$STOPPED; wait
 """
 CHAOS = """
@@ -74,7 +74,7 @@ class Project:
     def run(self, *names):
         """Return the exit code, and what has run."""
         (self.root / "build/ran").write_text("")
-        code = tiers.run(self.root, [*names])
+        code = tiers.run(self.root, "release", [*names])
         self.output = self._capsys.readouterr().out
         return code, (self.root / "build/ran").read_text().split()
 
@@ -93,37 +93,40 @@ def project(tmp_path, capsys):
 def test_a_failure_counts_until_a_new_commit_passes_and_only_the_rest_runs_again(project):
     first = project.head
     (project.root / "build/broken").touch()
-    assert project.run("soak-planned", "chaos") == (1, ["test_a", "test_b", "test_c", "test_d", "soak"])
-    assert project.row("chaos") == ("failed", first, "2 1 1")
-    assert project.row("soak-planned") == ("failed", first, "")
-    assert project.row("newest") == ("not run", "", "")
-    assert "chaos failed in test_chaos.py::test_b" in project.output
-    assert "chaos skipped 1: needs a moon" in project.output
+    assert project.run("nightly-soak-planned", "nightly-chaos") == (
+        1,
+        ["test_a", "test_b", "test_c", "test_d", "soak"],
+    )
+    assert project.row("nightly-chaos") == ("failed", first, "2 1 1")
+    assert project.row("nightly-soak-planned") == ("failed", first, "")
+    assert project.row("release-newest") == ("not run", "", "")
+    assert "nightly-chaos failed in test_chaos.py::test_b" in project.output
+    assert "nightly-chaos skipped 1: needs a moon" in project.output
 
     (project.root / "build/broken").unlink()
-    assert project.run("chaos", "soak-planned") == (1, [])
+    assert project.run("nightly-chaos", "nightly-soak-planned") == (1, [])
     project.commit({})
-    assert project.run("chaos", "soak-planned") == (0, ["test_b", "test_d", "soak"])
-    assert project.row("chaos") == ("passed", f"{first}, {project.head}", "3 0 1")
+    assert project.run("nightly-chaos", "nightly-soak-planned") == (0, ["test_b", "test_d", "soak"])
+    assert project.row("nightly-chaos") == ("passed", f"{first}, {project.head}", "3 0 1")
     project.commit({})
-    assert project.run("chaos", "soak-planned") == (0, [])
-    assert f"other commits than {project.head}: chaos, soak-planned" in project.output
+    assert project.run("nightly-chaos", "nightly-soak-planned") == (0, [])
+    assert f"other commits than {project.head}: nightly-chaos, nightly-soak-planned" in project.output
 
 
-def test_an_interrupted_tier_continues_without_retrying_its_failure(project):
+def test_an_interrupted_piece_continues_without_retrying_its_failure(project):
     for name in ("broken", "stop"):
         (project.root / "build" / name).touch()
-    assert project.run("chaos", "soak-planned") == (1, ["test_a", "test_b", "test_c"])
-    assert project.row("chaos") == ("interrupted", project.head, "1 1 0")
+    assert project.run("nightly-chaos", "nightly-soak-planned") == (1, ["test_a", "test_b", "test_c"])
+    assert project.row("nightly-chaos") == ("interrupted", project.head, "1 1 0")
     for name in ("broken", "stop"):
         (project.root / "build" / name).unlink()
-    assert project.run("chaos", "soak-planned") == (1, ["test_c", "test_d", "soak"])
-    assert project.row("chaos") == ("failed", project.head, "2 1 1")
+    assert project.run("nightly-chaos", "nightly-soak-planned") == (1, ["test_c", "test_d", "soak"])
+    assert project.row("nightly-chaos") == ("failed", project.head, "2 1 1")
 
 
 @pytest.fixture
-def stopped_by_its_tier(monkeypatch):
-    """Let the tier send SIGTERM to the run, with the handlers that a run from a terminal has."""
+def stopped_by_its_piece(monkeypatch):
+    """Let the piece send SIGTERM to the run, with the handlers that a run from a terminal has."""
     monkeypatch.setenv("STOPPED", str(os.getpid()))
     before = {one: signal.signal(one, signal.default_int_handler) for one in (signal.SIGTERM, signal.SIGINT)}
     yield
@@ -131,41 +134,52 @@ def stopped_by_its_tier(monkeypatch):
         signal.signal(number, handler)
 
 
-@pytest.mark.usefixtures("stopped_by_its_tier")
+@pytest.mark.usefixtures("stopped_by_its_piece")
 def test_a_stopped_run_lets_pytest_tear_down(project):
     """The fixtures of the deployments must remove their namespaces and servers."""
-    assert project.run("chaos") == (1, ["test_a", "test_b", "test_c"])
+    assert project.run("nightly-chaos") == (1, ["test_a", "test_b", "test_c"])
     assert (project.root / "build/torn-down").read_text() == "test_c"
 
 
-@pytest.mark.usefixtures("stopped_by_its_tier")
-def test_a_stopped_run_leaves_no_process_of_its_tier(project):
+@pytest.mark.usefixtures("stopped_by_its_piece")
+def test_a_stopped_run_leaves_no_process_of_its_piece(project):
     """A soak that goes on would share the cores with the one that starts again."""
-    assert project.run("soak-shrinking")[0] == 1
-    assert project.row("soak-shrinking")[0] == "interrupted"
+    assert project.run("nightly-soak-shrinking")[0] == 1
+    assert project.row("nightly-soak-shrinking")[0] == "interrupted"
     command = Path("/proc", (project.root / "build/pid").read_text().strip(), "cmdline")
     wait_until(lambda: not (command.exists() and command.read_text()))
 
 
 def test_a_failed_test_that_a_repair_has_renamed_counts_only_under_its_new_name(project):
     (project.root / "build/broken").touch()
-    assert project.run("chaos")[0] == 1
+    assert project.run("nightly-chaos")[0] == 1
     project.commit({"test_chaos.py": CHAOS.replace("test_b(): assert not", "test_e(): assert")})
-    assert project.run("chaos") == (0, ["test_e", "test_d"])
-    assert project.row("chaos")[::2] == ("passed", "3 0 1")
+    assert project.run("nightly-chaos") == (0, ["test_e", "test_d"])
+    assert project.row("nightly-chaos")[::2] == ("passed", "3 0 1")
 
 
-def test_a_tier_that_has_skipped_all_its_tests_has_not_passed(project):
+def test_a_piece_that_has_skipped_all_its_tests_has_not_passed(project):
     assert project.run("emulated")[0] == 1
     assert project.row("emulated") == ("failed", project.head, "0 0 1")
 
 
-def test_no_tier_runs_on_uncommitted_code(project):
+def test_no_piece_runs_on_uncommitted_code(project):
     (project.root / "test_chaos.py").write_text("def test_nothing(): pass\n")
-    assert project.run("chaos") == (2, [])
-    assert project.row("chaos")[0] == "not run"
+    assert project.run("nightly-chaos") == (2, [])
+    assert project.row("nightly-chaos")[0] == "not run"
 
 
-def test_the_tiers_include_each_job_of_the_weekly_workflow():
-    weekly = set(re.findall(r"^ {10}- ([a-z-]+)", (ROOT / ".github/workflows/long.yml").read_text(), re.M))
-    assert set(tiers.TIERS) == weekly - {"soak"} | {"soak-shrinking", "soak-planned", "oldest", "newest"}
+def test_the_release_tier_has_each_piece_of_the_makefile():
+    """A piece that the Makefile has and the tier lacks would never run."""
+    words = ["make", "--silent", "--eval=pieces: ; @echo $(PIECES)", "pieces"]
+    assert subprocess.check_output(words, cwd=ROOT, text=True).split() == tiers.TIERS["release"]
+
+
+def test_the_workflows_run_each_piece_but_the_one_without_pins():
+    def pieces(name):
+        text = (ROOT / f".github/workflows/{name}.yml").read_text()
+        return set(re.findall(r"^ {10}- (?:.*command: make )?([a-z-]+)", text, re.M))
+
+    assert pieces("nightly") == set(tiers.TIERS["nightly"])
+    hosted = pieces("check") | pieces("nightly") | pieces("release")
+    assert hosted - {"quick-with"} == set(tiers.TIERS["release"]) - {"release-newest"}

@@ -1,9 +1,9 @@
-# The tiers that the gate only samples. Each job is one piece of a tier, and ends within a runner's time limit.
-name: long
+# The release tier's tests of the deployments, and its searches. This workflow publishes nothing.
+name: release
 
 on:
   schedule:
-    - cron: "17 2 * * 6" # every Saturday
+    - cron: "17 8 * * 6" # every Saturday
   workflow_dispatch:
 
 permissions:
@@ -18,18 +18,11 @@ jobs:
       fail-fast: false
       matrix:
         make:
-          - check-all ARGS=--piece=1/4
-          - check-all ARGS=--piece=2/4
-          - check-all ARGS=--piece=3/4
-          - check-all ARGS=--piece=4/4
-          - chaos
-          - soak
-          - emulated
-          - check-deploy
-          - generated-points
-          - generated-seeds
-          - generated-ports
-          - generated-pairs
+          - release-deploy
+          - release-pairs
+          - release-points
+          - release-ports
+          - release-seeds
     steps:
       - uses: actions/checkout@v6
         with:
@@ -38,7 +31,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      # Partitions and the real schedulers need root. Each week's searches begin at other seeds.
+      # The real schedulers need root. Each week's searches begin at other seeds.
       - run: |
           etcd=$(scripts/debian-etcd) # In a line of its own, a failure of the script ends the job.
           sudo env "PATH=$etcd:$PATH" make ${{ matrix.make }} SEED=$((${{ github.run_number }} * 20000))
