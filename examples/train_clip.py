@@ -2,7 +2,7 @@
 """Train a small CLIP-style model to match images with captions. Comments mark the lines that ftkit adds.
 
     FTKIT_ALONE=1 python examples/train_clip.py              one process, without an etcd
-    ftkit launch --groups 3 -- examples/train_clip.py        three replica groups on this machine
+    ftkit launch --groups 3 -- examples/train_clip.py        three replicas on this machine
 
 Each image is compared with the captions of all replicas, so a step uses one global batch regardless of the
 number of replicas. If you kill a replica at any moment, the final weights are the same up to rounding. The

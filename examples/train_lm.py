@@ -7,8 +7,8 @@
     export FTKIT_ETCD=http://10.0.0.1:2379 FTKIT_REPLICA_ID=a FTKIT_TOKEN=…  one of four, under torchrun:
     torchrun --nproc-per-node 2 examples/train_lm.py --planned-world-size 8  (add --shard for FSDP2)
 
-Read `train` first, which has the recommended loop. You can kill one of several groups at any moment. The
-others repeat the step in flight and take over its batches, so the job trains the same model. The group
+Read `train` first, which has the recommended loop. You can kill one of several replicas at any moment. The
+others repeat the step in flight and take over its batches, so the job trains the same model. The replica
 receives their weights when it restarts. The model and the text are in tiny_lm.py, which does not use ftkit.
 
 Two further loops use `ftkit.DataLoader` instead of the planned batch. `train_locally` does so because
@@ -69,12 +69,12 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--warmup", type=int, default=20, help="warmup steps before the cosine decay (default: 20)")
     add("--decay-steps", type=int, help="step at which the cosine decay ends (default: --steps)")
     add("--seed", type=int, default=0, help="seed of weights and data, equal on all replicas (default: 0)")
-    add("--min-replicas", type=int, help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]")
-    add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
+    add("--min-replicas", type=int, help="fewest replicas that may commit [FTKIT_MIN_REPLICAS]")
+    add("--shard", action="store_true", help="split the model over the ranks of its replica (FSDP2)")
     add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses GPU LOCAL_RANK (default: cpu)")
     add("--fp16", action="store_true", help="compute in float16, with loss scaling")
     add("--float64", action="store_true", help="compute in float64, to compare the weights of two runs")
-    add("--threads", type=int, default=1, help="torch threads; groups on a host share its cores (default: 1)")
+    add("--threads", type=int, default=1, help="torch threads; replicas share a host's cores (default: 1)")
     add(
         "--checkpoint",
         type=Path,
@@ -118,22 +118,22 @@ def is_planned(args: argparse.Namespace) -> bool:
 
 def train(args: argparse.Namespace, model: nn.Module, training: Dataset, held_out: torch.Tensor) -> None:
     """Train with the planned batch. The weights depend neither on faults nor on the number of replicas."""
-    # ftkit: the manager finds the other groups. Each step trains on one batch for each planned rank.
+    # ftkit: the manager finds the other replicas. Each step trains on one batch for each planned rank.
     manager = ftkit.Manager(
         planned_world_size=args.planned_world_size,
         min_replicas=args.min_replicas,
         etcd=which_etcd(),
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
-        dist.init_process_group(BACKENDS[args.device])  # It spans only this replica group.
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the replicas
+        dist.init_process_group(BACKENDS[args.device])  # It spans only this replica.
         ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
     adam, schedule = optimizer_of(args, model)
     scaler = torch.amp.GradScaler(args.device, enabled=args.fp16)
     numbered = StackDataset(range(len(training)), training)  # The journal lists the samples' numbers.
     sampler = DistributedSampler(numbered, ranks, rank, seed=args.seed, drop_last=True)
     loader = DataLoader(numbered, args.batch_size, sampler=sampler, drop_last=True)
-    # ftkit: a group that joins receives the state of these objects
+    # ftkit: a replica that joins receives the state of these objects
     replica, optimizer, schedule, scaler, loader = ftkit.prepare(
         manager, model, adam, schedule, scaler, loader
     )
@@ -189,8 +189,8 @@ class Journal:
 def digest(optimizer: torch.optim.Optimizer, *, moments: bool = True, whole: bool = False) -> str:
     """Return the SHA-256 of this rank's parameters and optimizer state, which is equal on all replicas.
 
-    With `whole`, shards are gathered first, so that groups with different numbers of ranks get the same hash.
-    All ranks of a group must then call this function together.
+    With `whole`, shards are gathered first, so that the hash does not depend on the number of ranks.
+    All ranks of a replica must then call this function together.
     """
     sha = hashlib.sha256()
     for parameter in optimizer.param_groups[0]["params"]:
@@ -232,7 +232,7 @@ def optimizer_of(
 
 
 def average_over_ranks(model: nn.Module, ranks: int) -> None:
-    """Average the gradients over the ranks of this group."""
+    """Average the gradients over the ranks of this replica."""
     for gradient in (p.grad for p in model.parameters() if ranks > 1 and p.grad is not None):
         dist.all_reduce(gradient)
         gradient.div_(ranks)
@@ -303,7 +303,7 @@ class Steps:
         cause = sys.exc_info()[1]
         error = "" if cause is None or isinstance(cause, Left) else repr(cause)
         version = str(self.manager.version)
-        # After an error, the other ranks of this group may never reach the collective in `digest`.
+        # After an error, the other ranks of this replica may never reach the collective in `digest`.
         sha256 = "" if error and self.args.shard else digest(self.optimizer, whole=True)
         self.journal.write(
             "end", step=self.manager.current_step(), version=version, sha256=sha256, error=error, **place
@@ -382,7 +382,7 @@ def train_locally(
     with ExitStack() as ends:
         manager = ends.enter_context(ftkit.Manager(min_replicas=args.min_replicas, etcd=which_etcd()))
         rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-        if ranks > 1:  # This process group spans only this replica group, as in any PyTorch script.
+        if ranks > 1:  # This process group spans only this replica, as in any PyTorch script.
             dist.init_process_group(BACKENDS[args.device])
             ends.callback(dist.destroy_process_group)
         rounds = Rounds(args, model, held_out)
@@ -439,7 +439,7 @@ def train_with_shrinking_batch(
         model.load_state_dict(state["model"])
         steps.load_state_dict(state["optimizer"])
 
-    # ftkit: the manager finds the other groups. A group that joins receives the state registered here.
+    # ftkit: the manager finds the other replicas. A replica that joins receives the state registered here.
     manager = ftkit.Manager(
         load_state_dict=load_state_dict,
         state_dict=state_dict,
@@ -448,13 +448,13 @@ def train_with_shrinking_batch(
         etcd=which_etcd(),
     )
     rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
-    if ranks > 1 or args.shard:  # This process group spans only this replica group, as in any PyTorch script.
+    if ranks > 1 or args.shard:  # This process group spans only this replica, as in any PyTorch script.
         dist.init_process_group(BACKENDS[args.device])
-    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the groups
+    if args.shard:  # ftkit: torch's fully_shard, plus gradient averaging over the replicas
         ftkit.fully_shard(manager, model, units=model.blocks, mesh=init_device_mesh(args.device, (ranks,)))
         replica = model
     else:
-        replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the groups
+        replica = ftkit.DistributedDataParallel(manager, model)  # ftkit: averages gradients over the replicas
     optimizer, schedule = optimizer_of(args, model)
     # ftkit: step() votes on whether to commit, and steps the schedule if so
     steps = ftkit.Optimizer(manager, optimizer, [schedule])

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Train torchtitan's Llama, parallelized by torchtitan, as one replica group of a fault tolerant job.
+"""Train torchtitan's Llama, parallelized by torchtitan, as one replica of a fault tolerant job.
 
     pip install torchtitan==0.3.0 triton                                      for torch 2.13
     ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_titan.py     debug size; runs on CPUs, too
@@ -82,11 +82,11 @@ def titan_model(args: argparse.Namespace) -> torch.nn.Module:
 
 
 def main() -> None:
-    """Train until `--steps` steps are committed, then print a weight hash to compare between groups."""
+    """Train until `--steps` steps are committed, then print a weight hash to compare between replicas."""
     args = arguments()
     if DEVICE.type == "cuda":
         torch.cuda.set_device(dist.get_node_local_rank())
-    dist.init_process_group()  # This process group spans only this replica group.
+    dist.init_process_group()  # This process group spans only this replica.
     torch.manual_seed(0)
     model = titan_model(args)
     optimizer = torch.optim.AdamW(model.parameters(), lr=8e-4, weight_decay=0.1)
@@ -95,9 +95,9 @@ def main() -> None:
 
     # ftkit: each step trains on the batches of eight ranks, however many are present
     with ftkit.Manager(planned_world_size=8) as manager:
-        # ftkit: averages the gradients of torchtitan's shards over the groups
+        # ftkit: averages the gradients of torchtitan's shards over the replicas
         ftkit.replicate(manager, model)
-        # ftkit: a group that joins receives the state of these objects
+        # ftkit: a replica that joins receives the state of these objects
         model, optimizer, loader = ftkit.prepare(
             manager, model, optimizer, loader, tensor_parallel=args.tensor_parallel
         )
@@ -115,7 +115,7 @@ def main() -> None:
             ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: the same norm on all ranks
             optimizer.step()
             if optimizer.committed and (step + 1) % 10 == 0 and dist.get_rank() == 0:
-                print(f"step {step + 1}: loss {loss.item():.3f}, {len(manager.members())} groups")
+                print(f"step {step + 1}: loss {loss.item():.3f}, {len(manager.members())} replicas")
         digest = hashlib.sha256()
         for parameter in model.parameters():
             mine = parameter.to_local() if isinstance(parameter, DTensor) else parameter

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Run torchtitan's own trainer on its Llama recipe, as one replica group of a fault tolerant job.
+"""Run torchtitan's own trainer on its Llama recipe, as one replica of a fault tolerant job.
 
     pip install torchtitan==0.4.0 torch==2.15.0
     ftkit launch --groups 2 --nproc-per-group 2 -- examples/train_titan_recipe.py
@@ -59,10 +59,10 @@ class StepLost(Exception):
 
 
 class Engine(training_engine.TrainingEngine):
-    """A training engine that averages gradients over the groups and updates only after a successful vote."""
+    """An engine that averages gradients over the replicas and updates only after a successful vote."""
 
     def join(self, manager: ftkit.Manager) -> None:
-        """Register the model for gradient averaging, and the state that a joining group receives."""
+        """Register the model for gradient averaging, and the state that a joining replica receives."""
         self.manager, self.replica = manager, ftkit.replicate(manager, self.model_parts)
         optim = self.optim
         parts = [self, *self.model_parts, optim.optimizers, optim.lr_schedulers, optim.ema]
@@ -78,7 +78,7 @@ class Engine(training_engine.TrainingEngine):
         return result
 
     def optim_step(self) -> torch.Tensor:
-        """Clip the gradients by the same norm in all groups, vote, and update if the vote passes."""
+        """Clip the gradients by the same norm in all replicas, vote, and update if the vote passes."""
         self.norm = ftkit.clip_grad_norm_(self.manager, self.optim.parameters, self.optim.config.max_norm)
         if not self.manager.should_commit():
             raise StepLost
@@ -87,17 +87,17 @@ class Engine(training_engine.TrainingEngine):
         return self.norm
 
     def save_checkpoint(self, *, last_step: bool = False) -> bool:
-        """Save a checkpoint from only one group, after a committed step."""
+        """Save a checkpoint from only one replica, after a committed step."""
         return self.manager.is_checkpoint_group() and super().save_checkpoint(last_step=last_step)
 
 
 class Trainer(trainer.Trainer):
-    """A trainer that gets its samples from ftkit, which uses each sample once as groups join and leave."""
+    """A trainer that gets its samples from ftkit, which uses each sample once as replicas join and leave."""
 
     engine_cls = Engine
 
     def join(self, manager: ftkit.Manager) -> None:
-        """Become a replica group of the manager's job."""
+        """Become a replica of the manager's job."""
         self.engine.join(manager)
         self.dataloader.join(manager, self.gradient_accumulation_steps * self.num_pp_microbatches)
 
@@ -191,7 +191,7 @@ def recipe(args: argparse.Namespace) -> trainer.Trainer.Config:
 
 
 def main() -> None:
-    """Train the model, then print a weight hash to compare between groups."""
+    """Train the model, then print a weight hash to compare between replicas."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
     add("--steps", type=int, default=100, help="train until this many steps are committed (default: 100)")

@@ -117,7 +117,7 @@ class CheckpointTooNew(CheckpointError):
 
 
 class Left(SystemExit):
-    """This replica group has left the job gracefully, after a drain request, SIGTERM or SIGHUP.
+    """This replica has left the job gracefully, after a drain request, SIGTERM or SIGHUP.
 
     This is a SystemExit with code 0, so a script that does not catch it exits successfully.
 
@@ -172,7 +172,7 @@ class FailedAfterTraining(FtkitError):
 
 
 class GroupOver(SystemExit):
-    """All ranks of this replica group must exit, because one rank has exited or the group was evicted.
+    """All ranks of this replica must exit, because one rank has exited or the replica was evicted.
 
     This is a SystemExit with code 1 and a message, because a traceback would not point to the cause.
     """
@@ -258,8 +258,8 @@ class ReplicaSick(FtkitError):
     batches in a row also applies within each single lane.
 
     **Batches that cannot move.** A batch cannot move to another replica if each replica reads its own data,
-    or if the groups are sharded differently. Such a batch is skipped after two bad attempts. After
-    `3 * max_retries` bad batches in a row, the replica that reads them raises `StepFailed`, and the others
+    or if the replicas are sharded differently. Such a batch is skipped after two bad attempts. After `3 *
+    max_retries` bad batches in a row, the replica that reads them raises `StepFailed`, and the others
     continue. If the loader is not prepared, ftkit skips a batch by setting its gradients to zero, so the
     batch still affects the model's buffers.
 

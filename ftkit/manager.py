@@ -80,14 +80,14 @@ def _removed(name: str, successor: str) -> property:
 class Manager:
     """The object through which a training process takes part in a fault-tolerant job.
 
-    Each process (rank) creates one manager. A replica group is a set of ranks that join and fail together.
-    They either shard one model, or each holds a copy of it. If they hold copies, ftkit's averages, sums and
+    Each process (rank) creates one manager. A replica is a set of ranks that join and fail together. They
+    either shard one model, or each holds a copy of it. If they hold copies, ftkit's averages, sums and
     gathers take one value from each rank, as if each rank were a replica.
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
         load_state_dict: a function that loads the result of a peer's `state_dict` callback. Both callbacks
-            run between steps on the training thread, and may use collectives within the replica group. With
+            run between steps on the training thread, and may use collectives within the replica. With
             LocalSGD or DiLoCo, the callbacks handle only the state other than the model, and a joining
             replica receives that state from one peer.
         state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
@@ -100,7 +100,7 @@ class Manager:
             values, or with other options of the optimizers. Without `config`, ftkit compares the command line
             instead. See docs/sweeps.md.
         config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
-        min_replicas: the minimum number of replica groups for a step.
+        min_replicas: the minimum number of replicas for a step.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
         user_data: a few strings that the other members can read with the method `user_data`.
@@ -155,7 +155,7 @@ class Manager:
             raise ConfigError("`state_dict` and `load_state_dict` must be functions; pass objects as `state`")
         objects = {} if state is None else check_objects(state)
         self.replica_id = self.settings.replica_id
-        """The name of this replica group."""
+        """The name of this replica."""
         own = None if isinstance(transport, str) else transport
         self._user_data = dict(user_data or {})
         self._engine = Engine(self.settings, pg, own, self._user_data, declaration)
@@ -252,7 +252,7 @@ class Manager:
         rehearse (see `join`), because a rehearsal would give it an outdated number.
 
         Raises:
-            Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
+            Left: this replica was drained or has received SIGTERM; it is a SystemExit with code 0.
             QuorumTimeout: no quorum formed within `quorum_timeout`.
             StepFailed: the step failed more than `max_retries` times in a row.
             StateDiffers: this replica diverged from its peers twice in a row.
@@ -276,7 +276,7 @@ class Manager:
           job through `epochs`, `steps`, a loader, `zero_grad()` or a framework. If your script keeps the
           first step number that it gets from one of those, set `rehearse=False`.
         * The job cannot train without this replica, and is waiting for it.
-        * The replica has no copy of the state. It makes none if the groups shard the model differently, if
+        * The replica has no copy of the state. It makes none if the replicas shard the model differently, if
           the job has a custom transport, or if the peer is busy, for example with an evaluation.
 
         The job moves on during a rehearsal. If it begins another epoch, the rehearsing replica runs the rest
@@ -328,9 +328,9 @@ class Manager:
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
-        If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
-        group, call it on every rank with `by_all_ranks=True`. Without that argument, rank 0 of each group
-        averages only with rank 0 of the other groups, and so on. Such a call also returns the numbers
+        If the ranks of a replica hold copies of the model, all of them must call this method. In a sharded
+        replica, call it on every rank with `by_all_ranks=True`. Without that argument, rank 0 of each replica
+        averages only with rank 0 of the other replicas, and so on. Such a call also returns the numbers
         unaveraged if a replica fails between steps.
 
         If one replica waits in this call while another waits in a different collective, ftkit warns and
@@ -380,8 +380,8 @@ class Manager:
         * A replica has died during the call, and the other peers have already gone on. ftkit then warns.
 
         To be safe in those cases, keep the result in a dict in `state`, so that ftkit replaces it with the
-        job's value. If the value decides which collectives a sharded group runs, also broadcast it within
-        that group, so that its ranks always agree.
+        job's value. If the value decides which collectives a sharded replica runs, also broadcast it within
+        that replica, so that its ranks always agree.
 
         Raises:
             ConfigError: the chosen value is too large, or would need pickle. All ranks raise this error.
@@ -582,7 +582,7 @@ class Manager:
         return self._engine.step.rank.held
 
     def members(self) -> tuple[str, ...]:
-        """Return the names of the replica groups in the current step, in the order of their ranks.
+        """Return the names of the replicas in the current step, in the order of their ranks.
 
         Raises:
             FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
@@ -593,20 +593,20 @@ class Manager:
     def user_data(self) -> dict[str, dict[str, str]]:
         """Return what each of the `members` has passed as `user_data`, by its name.
 
-        The data of a group is that of its rank 0. The result is empty while this replica rehearses, because
+        The data of a replica is that of its rank 0. The result is empty while this replica rehearses, because
         it has not met its peers yet; see `iteration_counts`.
         """
         found = self._standing.user_data()
         return {self.replica_id: dict(self._user_data)} if self.settings.alone else found
 
     def num_participants(self) -> int:
-        """Return how many replica groups contribute to the current step."""
+        """Return how many replicas contribute to the current step."""
         self._standing.need_quorum()
         self._engine.step.passes.planned.note_divisor()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:
-        """Return the number of replica groups to assume when computing epoch lengths and schedules.
+        """Return the number of replicas to assume when computing epoch lengths and schedules.
 
         The number follows from `planned_world_size`, or else from `expected_replicas`. It is the same on all
         members, does not change when replicas join or leave, and is available before the first step.
@@ -618,19 +618,19 @@ class Manager:
         """The number of ranks in all planned replicas; it replaces `dist.get_world_size()`.
 
         No fault changes it, so use it for learning rates and budgets. As under torchrun, it also counts ranks
-        that share a batch. It assumes that all groups are as large as this one.
+        that share a batch. It assumes that all replicas are as large as this one.
         """
         self._engine.world_size_check.note_request()
         return self.planned_replicas() * self.settings.group_world_size
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank among the groups in the current step."""
+        """Return this replica's rank among those in the current step."""
         return self._standing.participating_rank()
 
     def data_parallel_rank(self) -> int:
         """Return the index of this rank's copy of the model in the current step; it replaces DDP's rank.
 
-        If the ranks of a group shard one model, the result is `participating_rank()`.
+        If the ranks of a replica shard one model, the result is `participating_rank()`.
         """
         return self._standing.place()[0]
 
@@ -639,9 +639,9 @@ class Manager:
         return self._standing.place()[1]
 
     def is_participating(self) -> bool:
-        """Return whether this replica group is currently one of the groups that train together.
+        """Return whether this replica is currently among those that train together.
 
-        Only those groups contribute gradients to a step.
+        Only those replicas contribute gradients to a step.
         """
         return self._engine.step.rank.plan is not None
 
@@ -680,11 +680,11 @@ class Manager:
         return is_chosen and not self._standing.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
-        """Return whether this replica group is the one that should write checkpoints.
+        """Return whether this replica is the one that should write checkpoints.
 
-        Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
-        the group. It is valid after a committed step, until the next `zero_grad`. If the writer dies, another
-        group takes over, provided that all its ranks make the same calls of this method.
+        Use this when all ranks of a replica write a checkpoint together. The result is the same on all ranks
+        of the replica. It is valid after a committed step, until the next `zero_grad`. If the writer dies,
+        another replica takes over, provided that all its ranks make the same calls of this method.
         """
         if self.settings.group_world_size == 1:
             return self.is_checkpoint_writer()
@@ -701,9 +701,9 @@ class Manager:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
 
         Call this after the model is built. The seed depends only on `base`, the `replica_id` and the rank
-        within the group, so it is the same in every run. For numbers that must be equal on all replicas, use
-        a separate generator. With a planned batch, ftkit seeds each batch itself, and `base` only sets the
-        job's seed.
+        within the replica, so it is the same in every run. For numbers that must be equal on all replicas,
+        use a separate generator. With a planned batch, ftkit seeds each batch itself, and `base` only sets
+        the job's seed.
 
         **Restarts.** With a constant `base`, a restarted replica repeats its earlier random numbers. To avoid
         that, call `manager.seed(base + manager.start_step())`. That call also replaces the generators that a
@@ -890,9 +890,9 @@ class Manager:
 
         This method is idempotent, and is called at the end of a `with` block.
 
-        The group that writes checkpoints also records that training has finished, provided that no exception
-        is being handled. If a replica with the same `run_id` restarts later, it sees that record and exits
-        instead of training again.
+        The replica that writes checkpoints also records that training has finished, provided that no
+        exception is being handled. If a replica with the same `run_id` restarts later, it sees that record
+        and exits instead of training again.
 
         Reaching the end of the script has the same effect as this call. `sys.exit()` has that effect only
         after a loop over `epochs`, `steps` or an `ftkit.DataLoader` has ended.
@@ -944,7 +944,7 @@ class Manager:
         script then continues after the `with` block.
 
         Raises:
-            GroupOver: the script failed because another rank of this group has exited.
+            GroupOver: the script failed because another rank of this replica has exited.
         """
         self.shutdown()
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):

@@ -64,13 +64,13 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("--groups", type=int, default=3, metavar="N", help="replica groups (default: 3)")
+    add("--groups", type=int, default=3, metavar="N", help="replicas (default: 3)")
     add(
         "--nproc-per-group",
         type=lambda text: [int(size) for size in text.split(",")],
         default=[1],
         metavar="M",
-        help="ranks of each group (default: 1), or a number for each, as in 2,2,1 (with --train=--shard)",
+        help="ranks of each replica (default: 1), or a number for each, as in 2,2,1 (with --train=--shard)",
     )
     add("--sync-every", type=int, metavar="H", help="train locally for H steps between two rounds (DiLoCo)")
     add("--planned-batch", action="store_true", help="use the planned batch, and compare the final weights")
@@ -79,7 +79,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--count", type=int, metavar="N", help="stop after N faults, however long that takes")
     add("--kinds", action="store_true", help="list the kinds of faults and exit")
     add("--calm", type=float, metavar="S", help="fault-free seconds at the start (default: 5 to 30)")
-    add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
+    add("--min-replicas", type=int, default=1, help="fewest replicas that may commit (default: 1)")
     add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
     add("--default-settings", action="store_true", help="use ftkit's default time limits, not shorter ones")
     add("--lease-ttl", type=int, metavar="S", help="lease TTL in seconds (default: 2)")
@@ -120,7 +120,7 @@ def wanted(args: argparse.Namespace) -> list[str]:
             what = "does not apply to" if args.sync_every else "needs"
             reason = f"{kind} {what} local training (--sync-every)"
         if kind == "kill-in-save" and len(set(args.nproc_per_group)) > 1:
-            reason = f"{kind} needs groups of one size, because otherwise not every group writes"
+            reason = f"{kind} needs replicas of one size, because otherwise not every replica writes"
         if args.faults and reason:
             raise ConfigError(reason)
         if kind in PARTITIONS and reason:
@@ -171,10 +171,10 @@ def main(argv: list[str] | None = None) -> int:
     if args.groups <= args.min_replicas:
         raise ConfigError(f"--groups {args.groups} must be above --min-replicas {args.min_replicas}")
     if len(args.nproc_per_group) not in (1, args.groups):
-        raise ConfigError(f"--nproc-per-group must give one number, or {args.groups}: one for each group")
+        raise ConfigError(f"--nproc-per-group must give one number, or {args.groups}: one for each replica")
     if args.planned_batch and (args.sync_every or len(set(args.nproc_per_group)) > 1):
         raise ConfigError(
-            "--planned-batch works neither with --sync-every nor with groups of different sizes"
+            "--planned-batch works neither with --sync-every nor with replicas of different sizes"
         )
     planned_ranks = 2 * args.groups * args.nproc_per_group[0] if args.planned_batch else 0
     folder = new_folder(args.out)

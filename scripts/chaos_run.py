@@ -41,7 +41,7 @@ def play(
     with job, ExitStack() as stack:
         job.start()
         differences = stack.enter_context(watching(job)) if has_viewers else list
-        say(f"{len(job.names)} replica groups are starting; logs are in {job.setup.folder}")
+        say(f"{len(job.names)} replicas are starting; logs are in {job.setup.folder}")
         job.gather(2 * patience_s)
         calm_from = time.monotonic()
         job.wait(lambda: time.monotonic() >= calm_from + calm_s, 2 * calm_s)

@@ -72,7 +72,7 @@ def live_once(job: Job, rng: random.Random, *, lose_etcd: bool) -> str:
         job.lasting.add(rng.uniform(0.0, 8.0), name, thaw[name])
     for name in killed:
         job.start_again(name)
-    job.wait_for(lambda: not job.lasting, "the frozen groups to resume")
+    job.wait_for(lambda: not job.lasting, "the frozen replicas to resume")
     job.wait_training(list(job.names), CHECKPOINT_EVERY + 1, quorum_id)
     return f"killed {len(killed)}, thawed {len(frozen)}{', etcd emptied' if lose_etcd else ''}"
 
@@ -83,7 +83,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=100, help="number of restarts (default: 100)")
-    parser.add_argument("--groups", type=int, default=3, help="replica groups (default: 3)")
+    parser.add_argument("--groups", type=int, default=3, help="replicas (default: 3)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the fault schedule (default: 0)")
     parser.add_argument("--out", type=Path, help="folder for logs (default: a new one)")
     args = parser.parse_args()

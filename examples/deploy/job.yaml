@@ -1,4 +1,4 @@
-# Eight replica groups of one pod each, for Kubernetes 1.29 or newer.
+# Eight replicas of one pod each, for Kubernetes 1.29 or newer.
 # The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
@@ -9,15 +9,15 @@ spec:
   completionMode: Indexed
   completions: 8
   parallelism: 8
-  backoffLimitPerIndex: 100  # crashes of one replica group; the other groups are not affected
+  backoffLimitPerIndex: 100  # crashes of one replica; the other replicas are not affected
   podReplacementPolicy: Failed  # A new pod waits until the old one, which has the same name in ftkit, has exited.
   podFailurePolicy:
     rules:
       - action: Ignore  # The pod was preempted or evicted.
         onPodConditions: [{type: DisruptionTarget, status: "True"}]
-      - action: Ignore  # The group has left on request.
+      - action: Ignore  # The replica has left on request.
         onExitCodes: {containerName: trainer, operator: In, values: [75]}
-      - action: FailIndex  # A restart would not help. FailJob would end the healthy groups too.
+      - action: FailIndex  # A restart would not help. FailJob would end the healthy replicas too.
         onExitCodes: {containerName: trainer, operator: In, values: [2, 76]}  # 76: a new pod might get the same bad GPU.
   template:
     metadata: {labels: {ftkit-job: llm-7, ftkit-etcd: client}}  # for network-policy.yaml

@@ -1,4 +1,4 @@
-# One replica group of eight pods, for Kubernetes 1.29 or newer with JobSet installed.
+# One replica of eight pods, for Kubernetes 1.29 or newer with JobSet installed.
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
 apiVersion: jobset.x-k8s.io/v1alpha2
@@ -15,7 +15,7 @@ spec:
           completions: 8
           parallelism: 8
           backoffLimitPerIndex: 100  # exits of one pod; a restart in place is no exit
-          maxFailedIndexes: 0  # The group cannot train without one of its pods.
+          maxFailedIndexes: 0  # The replica cannot train without one of its pods.
           podReplacementPolicy: Failed  # A new pod waits until the old one, which has the same name in ftkit, has exited.
           podFailurePolicy:
             rules:

@@ -1,4 +1,4 @@
-# Four replica groups of two pods each, for Kubernetes 1.29 or newer with JobSet installed.
+# Four replicas of two pods each, for Kubernetes 1.29 or newer with JobSet installed.
 # The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
@@ -6,24 +6,24 @@ apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata: {name: llm-7}
 spec:
-  network: {enableDNSHostnames: true, publishNotReadyAddresses: true}  # The pods of a group find its first pod by name.
+  network: {enableDNSHostnames: true, publishNotReadyAddresses: true}  # The pods of a replica find its first pod by name.
   replicatedJobs:
     - name: trainer
-      replicas: 1  # One Job holds all groups, because a JobSet ends all of its Jobs when one of them fails.
+      replicas: 1  # One Job holds all replicas, because a JobSet ends all of its Jobs when one of them fails.
       template:
         spec:
           completionMode: Indexed
           completions: 8  # Pods 0 and 1 form trainer-0, pods 2 and 3 form trainer-1, and so on.
           parallelism: 8
-          backoffLimitPerIndex: 100  # crashes of one replica group; the other groups are not affected
+          backoffLimitPerIndex: 100  # crashes of one replica; the other replicas are not affected
           podReplacementPolicy: Failed  # A new pod waits until the old one, which has the same name in ftkit, has exited.
           podFailurePolicy:
             rules:
               - action: Ignore  # The pod was preempted or evicted.
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: Ignore  # The group has left on request.
+              - action: Ignore  # The replica has left on request.
                 onExitCodes: {containerName: trainer, operator: In, values: [75]}
-              - action: FailIndex  # A restart would not help. FailJob would end the healthy groups too.
+              - action: FailIndex  # A restart would not help. FailJob would end the healthy replicas too.
                 onExitCodes: {containerName: trainer, operator: In, values: [2, 76]}  # 76: a new pod might get the same bad GPU.
           template:
             metadata: {labels: {ftkit-job: llm-7, ftkit-etcd: client}}  # for network-policy.yaml

@@ -1,5 +1,5 @@
 # NEVER DEPLOYED: this recipe was only checked against the API models of Kubeflow Trainer 2.3.0.
-# Four replica groups of two pods each. The runtime wraps jobset.yaml, whose comments explain the fields.
+# Four replicas of two pods each. The runtime wraps jobset.yaml, whose comments explain the fields.
 # The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 # It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
 #     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"

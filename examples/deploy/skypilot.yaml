@@ -1,5 +1,5 @@
 # NEVER DEPLOYED: this recipe was only checked against the schemas of SkyPilot 0.14.1.
-# Two replica groups of one spot machine each. For more, copy a task, and raise FTKIT_EXPECTED_REPLICAS in all tasks.
+# Two replicas of one spot machine each. For more, copy a task, and raise FTKIT_EXPECTED_REPLICAS in all tasks.
 # The job has 16 ranks, so let train.py set planned_world_size to 16 or a multiple of it (docs/planned-batch.md).
 # The machines must reach each other by their private addresses, and an etcd on on-demand machines (ftkit-etcd.service).
 #     FTKIT_TOKEN="$(openssl rand -hex 32)" sky jobs launch --secret FTKIT_TOKEN skypilot.yaml
@@ -13,7 +13,7 @@ resources:
   infra: aws/us-east-1
   accelerators: H100:8
   use_spot: true
-  # With code 75, the group has left on request. `ftkit run` restarts it after a crash, and fails if that does not help.
+  # With code 75, the replica has left on request. `ftkit run` restarts it after a crash, and fails if that does not help.
   job_recovery: {recover_on_exit_codes: [75], max_restarts_on_errors: 3}
 envs:
   FTKIT_REPLICA_INDEX: "0"

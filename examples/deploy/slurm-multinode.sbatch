@@ -1,5 +1,5 @@
 #!/bin/bash
-# Four replica groups of two nodes each. Submit with: sbatch slurm-multinode.sbatch train.py [arguments]
+# Four replicas of two nodes each. Submit with: sbatch slurm-multinode.sbatch train.py [arguments]
 # The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 #SBATCH --array=0-3
 #SBATCH --nodes=2 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G
@@ -21,7 +21,7 @@ fi
 trap : USR1 USR2  # `scancel --full` signals this script too, which must live to requeue the task.
 
 # Some versions of srun do not inherit --cpus-per-task.
-# `ftkit run` stops all nodes of a group itself, with one exit code. --wait covers a node that never started.
+# `ftkit run` stops all nodes of a replica itself, with one exit code. --wait covers a node that never started.
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=60 \
     ftkit run --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$SLURM_GPUS_ON_NODE" -- "$@"
 code=$?

@@ -1,5 +1,5 @@
 #!/bin/bash
-# One replica group on eight nodes, and one spare host. Submit with: sbatch slurm-one-group.sbatch train.py [arguments]
+# One replica on eight nodes, and one spare host. Submit with: sbatch slurm-one-group.sbatch train.py [arguments]
 #SBATCH --nodes=9 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G --no-kill
 #SBATCH --time=24:00:00 --signal=TERM@120 --requeue --open-mode=append
 
@@ -41,7 +41,7 @@ SLURM_JOB_NUM_NODES=$left srun --nodes="$left" --ntasks="$left" rm -rf "$FTKIT_S
 
 # srun returns the highest code of its tasks, which may come from a node that was replaced long ago.
 if ((code == 76)) && grep -q '^srun: .* exit code 2$' /dev/stderr; then
-    code=2  # The failure has followed the group to another host, so a new allocation would not help.
+    code=2  # The failure has followed the replica to another host, so a new allocation would not help.
 fi
 if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
     for _ in 1 2 3; do

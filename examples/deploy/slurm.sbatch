@@ -1,5 +1,5 @@
 #!/bin/bash
-# Eight replica groups of one node each. Submit with: sbatch slurm.sbatch train.py [arguments]
+# Eight replicas of one node each. Submit with: sbatch slurm.sbatch train.py [arguments]
 # The job has 64 ranks, so let train.py set planned_world_size to 64 or a multiple of it (docs/planned-batch.md).
 #SBATCH --array=0-7
 #SBATCH --nodes=1 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G

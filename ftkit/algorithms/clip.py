@@ -31,7 +31,7 @@ def clip_grad_norm_(
 ) -> torch.Tensor:
     """Scale the averaged gradients so that their norm is at most `max_norm`, and return the original norm.
 
-    All ranks of all replica groups must call this between the backward pass and `optimizer.step()`. If the
+    All ranks of all replicas must call this between the backward pass and `optimizer.step()`. If the
     gradients have not been averaged over the replicas yet, this function does that first. In a pipeline, each
     rank passes the parameters of its own stages. If the stages are not run by one of torch's schedules, pass
     the pipeline's mesh as `stages`.

@@ -33,7 +33,7 @@ class MissingAttribute(ConfigError, AttributeError):
 
 
 class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
-    """A replacement for torch's DDP that averages over the replica groups of the current quorum.
+    """A replacement for torch's DDP that averages over the replicas of the current quorum.
 
     A forward pass in training mode starts the step. If a step fails, `.grad` keeps this replica's own
     gradients, and `ftkit.Optimizer` skips the update.

@@ -53,12 +53,12 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     Args:
         manager: the manager of this rank.
         x: the rows of this rank, of any dtype.
-        mesh: the ranks of this replica group that have different samples, as for `ftkit.DataLoader`. Without
-            a mesh, a rank of a sharded group gathers only from the ranks with the same index in the other
-            groups. Ranks that hold copies of the model need no mesh.
+        mesh: the ranks of this replica that have different samples, as for `ftkit.DataLoader`. Without a
+            mesh, a rank of a sharded replica gathers only from the ranks with the same index in the other
+            replicas. Ranks that hold copies of the model need no mesh.
 
     Raises:
-        ConfigError: the replica groups shard the model differently, as groups of different sizes do.
+        ConfigError: the replicas shard the model differently, as replicas of different sizes do.
         FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
     runtime = wrapper_interface(manager)
@@ -66,7 +66,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     planned.note_sum()
     counts = runtime.fraction() > 0 and not passes_of(manager).stands_in
     if runtime.shardings_differ():
-        raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
+        raise ConfigError("all_gather needs replicas that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
     if mesh is not None and runtime.copies == 1:
         found = _gather_in_group(found.rows, mesh)

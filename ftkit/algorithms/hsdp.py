@@ -24,13 +24,13 @@ def replicate(
     bucket_bytes: int = BUCKET_BYTES,
     **ddp_options: Any,
 ) -> Replica:
-    """Install hooks so that each backward pass averages the gradients over the replica groups.
+    """Install hooks so that each backward pass averages the gradients over the replicas.
 
-    Within its group, the model may be parallelized in any way that leaves plain parameters or DTensors: with
-    `fully_shard`, with `parallelize_module`, or as pipeline stages. Parallelize the model before you call
-    this function. If a group's loss does not depend on a parameter, that group contributes a zero gradient.
-    A sharded parameter that no group uses is not updated. If a step fails, `.grad` keeps this group's own
-    gradients.
+    Within its replica, the model may be parallelized in any way that leaves plain parameters or DTensors:
+    with `fully_shard`, with `parallelize_module`, or as pipeline stages. Parallelize the model before you
+    call this function. If a replica's loss does not depend on a parameter, that replica contributes a zero
+    gradient. A sharded parameter that no replica uses is not updated. If a step fails, `.grad` keeps this
+    replica's own gradients.
 
     The module's forward pass starts the step. In a pipeline, the schedule's `step()` starts the step, and
     averages the gradients before it returns. FSDP2's `set_requires_all_reduce(False)` and
@@ -40,7 +40,8 @@ def replicate(
     Args:
         manager: the manager of this rank.
         module: the model, or a list of this rank's pipeline stages.
-        reduce_dtype: the dtype in which gradients are summed over the groups; by default the parameters' own.
+        reduce_dtype: the dtype in which gradients are summed over the replicas; by default the parameters'
+            own.
         bucket_bytes: the size of a gradient bucket.
         ddp_options: keyword arguments of torch's DDP, such as `broadcast_buffers` or
             `find_unused_parameters`; see docs/options.md.
@@ -86,7 +87,7 @@ def fully_shard(
     units: Iterable[nn.Module] | None = None,
     **options: Any,
 ) -> Replica:
-    """Shard a model within its replica group, and average its gradients across the groups.
+    """Shard a model within its replica, and average its gradients across the replicas.
 
     This applies torch's `fully_shard` with `options` to each submodule in `units`, and then to the whole
     module. It then calls `replicate`.

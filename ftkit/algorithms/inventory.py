@@ -156,8 +156,8 @@ class Inventory:
             if isinstance(parameter, DTensor) and int(parameter.device_mesh.mesh.max()) >= ranks:
                 raise ConfigError(
                     f"{name} is spread over the ranks {parameter.device_mesh.mesh.flatten().tolist()}, but "
-                    f"the size of this replica group is {ranks}; build the device mesh from the ranks of "
-                    "one group, because ftkit itself averages over the groups"
+                    f"the size of this replica is {ranks}; build the device mesh from the ranks of "
+                    "one replica, because ftkit itself averages over the replicas"
                 )
 
     def refuse_replaced(self) -> None:

@@ -568,9 +568,9 @@ class Optimizer(torch.optim.Optimizer):
 def _refuse_state_across_groups(optimizer: torch.optim.Optimizer, ranks: int) -> None:
     if type(optimizer).__name__ == "ZeroRedundancyOptimizer" and getattr(optimizer, "world_size", 1) > ranks:
         raise ConfigError(
-            "ZeroRedundancyOptimizer spreads its state over several replica groups, so no group has a full "
+            "ZeroRedundancyOptimizer spreads its state over several replicas, so none has a full "
             "state to heal from; create the optimizer with a process group that contains only the ranks of "
-            "this replica group"
+            "this replica"
         )
 
 

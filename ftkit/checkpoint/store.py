@@ -476,7 +476,7 @@ class CheckpointStore:
             if not failed:
                 self._warn_if_non_finite(checkpoint, complete[0])
                 return checkpoint, result
-            problem = problem or "another rank of this replica group could not read its part"
+            problem = problem or "another rank of this replica could not read its part"
             problems.append(f"{checkpoint.name}: {problem}")
             is_last = checkpoint is candidates[-1]
             logger.warning(

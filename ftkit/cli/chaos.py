@@ -37,7 +37,7 @@ examples:
     ftkit chaos --job llm-7 --seconds 60 --seed 7 --log logs
   inject only these kinds, every 10 seconds, and always keep at least two members training:
     ftkit chaos --job llm-7 --faults kill,drain --every 10 --keep 2
-  kill the ranks of a job's only group, from its first node, so that it resumes from a checkpoint:
+  kill the ranks of a job's only replica, from its first node, so that it resumes from a checkpoint:
     ftkit chaos --job llm-7 --faults kill --every 60 --seconds 600 --keep 0
 
 exit code: 0 if at least one fault was injected, 1 if none could be injected.
@@ -103,7 +103,7 @@ def run(args: argparse.Namespace) -> int:
                 "training state is lost if no member survives"
             )
         if len(roster.members) == 1 <= args.keep:
-            say("the only replica group is not killed or frozen; to test its restart, pass --keep 0")
+            say("the only replica is not killed or frozen; to test its restart, pass --keep 0")
         chosen = args.faults or [*FROM_OUTSIDE, *ON_REQUEST]
         reasons = {kind: why for kind in chosen if kind in TABLE and (why := why_impossible(kind, roster))}
         if reasons:

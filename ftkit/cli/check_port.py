@@ -105,9 +105,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--reference", type=shlex.split, metavar="SCRIPT", help=text)
     for flag, read, default, text in (
         ("--steps", whole(MIN_UPDATES), 100, "end each run after this many optimizer steps (default: 100)"),
-        ("--groups", whole(1), 2, "number of replica groups (default: 2)"),
-        ("--nproc-per-group", whole(1), None, "ranks per group, as for `ftkit launch`"),
-        ("--devices-per-group", whole(0), 0, "GPUs per group (default: one per rank, over gloo)"),
+        ("--groups", whole(1), 2, "number of replicas (default: 2)"),
+        ("--nproc-per-group", whole(1), None, "ranks per replica, as for `ftkit launch`"),
+        ("--devices-per-group", whole(0), 0, "GPUs per replica (default: one per rank, over gloo)"),
         (
             "--patience",
             seconds(above=0),

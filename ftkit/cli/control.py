@@ -38,7 +38,7 @@ _TO_LEAVE = ("drain", "evict")
 
 def add_replica(parser: argparse.ArgumentParser) -> None:
     """Add the argument that names the replica group."""
-    parser.add_argument("replica", help="the replica group's id, e.g. trainer-1 (see ftkit status)")
+    parser.add_argument("replica", help="the replica's id, e.g. trainer-1 (see ftkit status)")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -46,10 +46,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_replica(parser)
     text = "how long to wait; an unacknowledged request is then withdrawn (default: 30)"
     add_duration(parser, "--timeout", text, dest="wait_s", default=30.0)
-    parser.add_argument("--wait", action="store_true", help="also wait until the group has left the job")
-    text = "wait until the group has been restarted by its launcher and trains again (for rolling restarts)"
+    parser.add_argument("--wait", action="store_true", help="also wait until the replica has left the job")
+    text = "wait until the replica has been restarted by its launcher and trains again (for rolling restarts)"
     parser.add_argument("--wait-back", action="store_true", help=text)
-    text = "proceed even if no other group holds the state; training restarts from a checkpoint or scratch"
+    text = "proceed even if no other replica holds the state; training restarts from a checkpoint or scratch"
     parser.add_argument("--force", action="store_true", help=text)
     add_json(parser)
     add_connection(parser)
@@ -119,14 +119,14 @@ def _wait_for_another(etcd: Etcd, job: str, what: str, name: str, wait_s: float)
     found = others()
     if found is None:
         print(
-            f"waiting until another replica group trains, because only {name} holds the training state",
+            f"waiting until another replica trains, because only {name} holds the training state",
             file=sys.stderr,
         )
         found = until(others, wait_s)
     if found is None:
         raise FtkitError(
             f"{name} alone holds the state of the training, so removing it would lose that state. Start "
-            f"another replica group and wait until it trains (see ftkit status), or use {what} --force"
+            f"another replica and wait until it trains (see ftkit status), or use {what} --force"
         )
     return found
 
@@ -167,8 +167,8 @@ def not_live(etcd: Etcd, job: str, name: str) -> FtkitError:
     members = JobKeys(job).members
     live = [kv.key.removeprefix(members) for kv in etcd.list(members)[0]]
     shown = ", ".join(live[:10]) + (f" and {len(live) - 10} more" if len(live) > 10 else "")
-    there = f"the live groups are: {shown}" if live else "no replica group is live"
-    return FtkitError(f"job {job} has no live replica group {name}; {there}")
+    there = f"the live replicas are: {shown}" if live else "no replica is live"
+    return FtkitError(f"job {job} has no live replica {name}; {there}")
 
 
 def new_request(what: str, name: str) -> Control:
@@ -200,15 +200,15 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
     if record is None:
         raise not_live(etcd, job, name)
     if isinstance(record, str):
-        raise FtkitError(f"the etcd record of replica group {name} cannot be decoded: {record}")
+        raise FtkitError(f"the etcd record of replica {name} cannot be decoded: {record}")
     control = new_request(what, name)
     # Write only if the incarnation is unchanged, so that its successor does not receive the request.
     same = [Unchanged(keys.member_of(name), 0 if found is None else found.mod_revision)]
     same += [Unchanged(keys.control_of(w, r), 0) for r in islice(others, _FEW) for w in _TO_LEAVE]
     if not etcd.txn(same, [Put(keys.control_of(what, name), encode(control))]).succeeded:
         raise FtkitError(
-            f"the request was not sent, because the etcd record of {name} has just changed or another group "
-            "was asked to leave; check ftkit status and try again"
+            f"the request was not sent, because the etcd record of {name} has just changed or another "
+            "replica was asked to leave; check ftkit status and try again"
         )
     return record.incarnation
 
@@ -246,7 +246,7 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
     if outcome is None:
         raise FtkitError(
             f"{name} did not acknowledge the {what} request within {wait_s:g} s. The request is withdrawn. "
-            "The group's keeper may be cut off from etcd; check ftkit status, or increase --timeout"
+            "The replica's keeper may be cut off from etcd; check ftkit status, or increase --timeout"
         )
     if args.wait or args.wait_back:
         outcome = until(left, wait_s)
@@ -260,8 +260,8 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
     if outcome is None:
         raise FtkitError(
             f"{name} has left, but is not training again after {wait_s:g} s: check its log before "
-            "another group is asked to leave, or increase --timeout. A scheduler restarts a drained group if "
-            "`ftkit run` has started it. `ftkit launch` does so only if the script exits with a non-zero "
-            "code (docs/preemptible.md)"
+            "another replica is asked to leave, or increase --timeout. A scheduler restarts a drained "
+            "replica if `ftkit run` has started it. `ftkit launch` does so only if the script exits with a "
+            "non-zero code (docs/preemptible.md)"
         )
     return outcome

@@ -1,6 +1,6 @@
 """Delete the etcd keys of a job that has finished or stopped. A running job is refused.
 
-The keys hold the job's settings, its history and the record that it has finished. A replica group that starts
+The keys hold the job's settings, its history and the record that it has finished. A replica that starts
 afterwards begins a new job with the same name. Checkpoints are not deleted.
 """
 
@@ -43,8 +43,8 @@ def run(args: argparse.Namespace) -> int:
         deleted = delete_job(etcd, JobKeys(job))
     if deleted is None:
         raise FtkitError(
-            f"job {job} is running, so nothing was deleted. Stop its replica groups first (see `ftkit status "
-            f"--job {job}`). A group whose machine has died counts as running until its lease expires"
+            f"job {job} is running, so nothing was deleted. Stop its replicas first (see `ftkit status "
+            f"--job {job}`). A replica whose machine has died counts as running until its lease expires"
         )
     if not deleted:
         raise FtkitError(f"there is no job {job}; `ftkit jobs` lists the jobs")

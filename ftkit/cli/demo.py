@@ -1,21 +1,22 @@
 """Watch training survive failures on this machine.
 
-The demo starts an etcd and three replica groups that train a small language model on real text. During
-training, one group is killed and restarted, and one is suspended (as if its machine had frozen) and later
-resumed. At the end, all groups are killed and etcd is emptied, and the job resumes from a checkpoint.
+The demo starts an etcd and three replicas that train a small language model on real text. During training,
+one replica is killed and restarted, and one is suspended (as if its machine had frozen) and later resumed. At
+the end, all replicas are killed and etcd is emptied, and the job resumes from a checkpoint.
 
 The job uses the planned batch, so those faults must not change the model. To prove that, the demo trains the
 same steps again on one process without faults, and compares the weights. Both runs compute in float64, so
-that rounding cannot hide an error. On a machine with one GPU, the groups share that GPU. Otherwise, and with
---shard or --local, they train on the CPU.
+that rounding cannot hide an error. On a machine with one GPU, the replicas share that GPU. Otherwise, and
+with --shard or --local, they train on the CPU.
 
 The final report also shows how long each fault delayed training, whether all replicas have bit-identical
 states, and whether each sample was used exactly once. A chart shows steps per second and the loss, with the
 faults marked.
 
-With --local, the groups train independently, as they would over a slow network, and average their updates
-every ten steps (DiLoCo). One group is killed while they are averaging. The report shows that the other groups
-lose no step, and compares the held-out loss with that of plain data parallel training on as many samples.
+With --local, the replicas train independently, as they would over a slow network, and average their updates
+every ten steps (DiLoCo). One replica is killed while they are averaging. The report shows that the other
+replicas lose no step, and compares the held-out loss with that of plain data parallel training on as many
+samples.
 """
 
 from __future__ import annotations
@@ -67,9 +68,8 @@ At this pace, three replica groups on two cores leave enough CPU time to restart
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit demo`."""
     add = parser.add_argument
-    add("--groups", type=int, metavar="N", help="replica groups (default: 3; with --shard 2)")
-    add("--shard", action="store_true", help="split the model over two ranks in each group (FSDP2)")
-    add("--local", action="store_true", help="train independently and average every ten steps (DiLoCo)")
+    add("--groups", type=int, metavar="N", help="replicas (default: 3; with --shard 2)")
+    add("--shard", action="store_true", help="split the model over two ranks in each replica (FSDP2)")
     add_duration(
         parser,
         "--seconds",
@@ -77,11 +77,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=30.0,
     )
     add("--seed", type=int, default=0, help="seed for the fault times, targets and the model (default: 0)")
-    add("--no-kill", action="store_true", help="skip the SIGKILL to one group, and the one to all groups")
+    add("--no-kill", action="store_true", help="skip the SIGKILL to one replica, and the one to all replicas")
     add("--no-freeze", action="store_true", help="skip the SIGSTOP")
     add("--out", type=Path, metavar="DIR", help="folder for the chart and logs (default: a temporary folder)")
     add("--script", type=Path, metavar="FILE", help="the train_lm.py to run (default: the bundled script)")
     add("--json", action="store_true", help="print the outcome as one JSON object; progress goes to stderr")
+    add("--local", action="store_true", help="train independently and average every ten steps (DiLoCo)")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -89,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
     if args.groups is None:
         args.groups = 2 if args.shard else 3
     if args.groups < 2:
-        raise ConfigError(f"--groups must be at least 2, got {args.groups}: one group has to survive")
+        raise ConfigError(f"--groups must be at least 2, got {args.groups}: one replica has to survive")
     if args.seconds <= 0:
         raise ConfigError(f"--seconds must be above 0, got {args.seconds:g}")
     # Treat SIGTERM like Ctrl-C, which also stops the launch gracefully.
@@ -106,7 +107,7 @@ def run(args: argparse.Namespace) -> int:
     setup = _setup(args, folder, is_on_gpu=is_on_gpu)
     # With --json, standard output is reserved for the JSON object.
     display = open_display(sys.stderr if args.json else sys.stdout, begun)
-    display.note(f"starting etcd and {args.groups} replica groups; logs are in {folder}", begun)
+    display.note(f"starting etcd and {args.groups} replicas; logs are in {folder}", begun)
     if is_on_gpu:
         display.note(SHARING, begun)
     job = ShownJob(setup, display)

@@ -3,8 +3,8 @@
 If no etcd is specified and none runs at the default address, the command tests the etcd that `ftkit launch`
 would start. In the checkpoint directory, it writes, lists, reads and deletes one small file.
 
-Run the command on the machine, and with the environment, that a replica group will use. The exit code is 2 if
-a setting is invalid, and 1 if another check fails. Warnings do not count as failures.
+Run the command on the machine, and with the environment, that a replica will use. The exit code is 2 if a
+setting is invalid, and 1 if another check fails. Warnings do not count as failures.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Ask a replica group to leave gracefully: it finishes its step, leaves the job and exits with code 0.
+"""Ask a replica to leave gracefully: it finishes its step, leaves the job and exits with code 0.
 
-No step is lost, and the other groups keep training. If this is the last group that is training, the command
-first waits for another group to join.
+No step is lost, and the other replicas keep training. If this is the last replica that is training, the
+command first waits for another replica to join.
 """
 
 from ftkit.cli.control import add_arguments, run

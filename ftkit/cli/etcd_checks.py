@@ -330,7 +330,7 @@ def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Diagnosis]:
         return
     here = job.members.get(settings.replica_id)
     taken = "" if here is None else f"; {settings.replica_id} is in use on {here.host}:{here.pid}"
-    text = f"job {settings.job} has {count(len(job.members), 'live replica group')}{taken}"
+    text = f"job {settings.job} has {count(len(job.members), 'live replica')}{taken}"
     status = report(job, settings.policy(), now=time.monotonic(), wall=time.time())
     if status.state in ("stalled", "waiting"):
         yield warn("job", f"{text}, but does not train: {clip(status.reason)}", "run `ftkit status`")

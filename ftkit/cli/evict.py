@@ -1,7 +1,7 @@
-"""Remove a stuck or misbehaving replica group from the job, and kill it if it does not leave in time.
+"""Remove a stuck or misbehaving replica from the job, and kill it if it does not leave in time.
 
-A responsive group leaves at its next step boundary, as with `ftkit drain`. A group that has not left after
-`lease_ttl` seconds is killed, and its current step is lost.
+A responsive replica leaves at its next step boundary, as with `ftkit drain`. A replica that has not left
+after `lease_ttl` seconds is killed, and its current step is lost.
 """
 
 from ftkit.cli.control import add_arguments, run

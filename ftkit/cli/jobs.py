@@ -1,8 +1,8 @@
 """List the jobs in an etcd with their state.
 
-A job is `training`, `stalled` or `waiting` while any of its replica groups runs. Afterwards it is `finished`
-if training reached its end, `non-finite` if its last checkpoint has NaN or infinite values, and `stopped` if
-it ended early or its script then failed. `ftkit status --job NAME` shows the details.
+A job is `training`, `stalled` or `waiting` while any of its replicas runs. Afterwards it is `finished` if
+training reached its end, `non-finite` if its last checkpoint has NaN or infinite values, and `stopped` if it
+ended early or its script then failed. `ftkit status --job NAME` shows the details.
 
 If the etcd user may read only some jobs, the command lists those jobs.
 """

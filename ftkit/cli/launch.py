@@ -1,18 +1,17 @@
-"""Run replica groups as local processes and keep them running.
+"""Run replicas as local processes and keep them running.
 
-Each group (trainer-0, trainer-1, ...) is one full copy of the model. It runs as one process or, with
---nproc-per-group, as several ranks that receive torchrun's environment variables. A group that fails is
-restarted with exponential backoff. Exit code 0 means that the group is done, and exit code 2 (an invalid
-setting, a different model, a replica id that is in use) is never restarted.
-SIGTERM or Ctrl-C asks all groups to leave at a step boundary, and a second signal kills them. No process
-outlives the launcher.
+Each replica (trainer-0, trainer-1, ...) is one full copy of the model. It runs as one process or, with
+--nproc-per-group, as several ranks that receive torchrun's environment variables. A replica that fails is
+restarted with exponential backoff. Exit code 0 means that the replica is done, and exit code 2 (an invalid
+setting, a different model, a replica id that is in use) is never restarted. SIGTERM or Ctrl-C asks all
+replicas to leave at a step boundary, and a second signal kills them. No process outlives the launcher.
 
-The launcher reports what the groups are waiting for, when the first quorum (the agreed set of groups that
-train together) has formed, and when a failed group is training again.
+The launcher reports what the replicas are waiting for, when the first quorum (the agreed set of replicas that
+train together) has formed, and when a failed replica is training again.
 
-Each rank receives its group's name in FTKIT_REPLICA_ID and its group's index in FTKIT_REPLICA_INDEX. The
-index counts up from --first-index and stays the same after a restart, so use it to choose files.
-For seeds, use manager.seed().
+Each rank receives its replica's name in FTKIT_REPLICA_ID and its replica's index in FTKIT_REPLICA_INDEX. The
+index counts up from --first-index and stays the same after a restart, so use it to choose files. For seeds,
+use manager.seed().
 """
 
 from __future__ import annotations
@@ -44,26 +43,26 @@ from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
 examples:
-  two groups of one process, with an etcd of their own:
+  two replicas of one process, with an etcd of their own:
     ftkit launch --groups 2 -- train.py --lr 0.1
-  four groups of two ranks each (FSDP inside the group), on an existing etcd:
+  four replicas of two ranks each (FSDP inside the replica), on an existing etcd:
     ftkit launch --groups 4 --nproc-per-group 2 --etcd http://10.0.0.1:2379 --job llm-7 -- -m my.train
-  two machines, two groups each; on the second one (the first one omits --first-index):
+  two machines, two replicas each; on the second one (the first one omits --first-index):
     ftkit launch --groups 2 --first-index 2 --expected-replicas 4 --etcd http://10.0.0.1:2379 -- train.py
   time out a lost machine after 3 s and a stuck collective after 20 s:
     ftkit launch --groups 2 --lease-ttl 3 --timeout 20 -- train.py
-  restart a failed group without importing torch and transformers again:
+  restart a failed replica without importing torch and transformers again:
     ftkit launch --groups 2 --standby transformers -- train.py
-  keep each group's output in a file:
+  keep each replica's output in a file:
     ftkit launch --groups 2 --log-dir logs -- train.py
 
-exit code: 0 if all groups succeeded, otherwise the code of the first group that failed (128 + n for
+exit code: 0 if all replicas succeeded, otherwise the code of the first replica that failed (128 + n for
 signal n).
 """
 
 STANDBY_DELAY_S = 0.05
 _OF_EACH_GROUP = ("replica_id", "group_rank", "group_world_size", "master_addr", "master_port")
-COMMON = ("etcd", "job", "min_replicas", "checkpoint_dir", "timeout")
+COMMON = ("planned_world_size", "expected_replicas", "checkpoint_dir", "etcd", "job", "timeout")
 """The settings that most jobs need. `--help` lists them before the others."""
 _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
@@ -85,18 +84,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_program(parser)
     add = parser.add_argument
     number = argument(whole(1))
-    add("--groups", type=number, required=True, metavar="N", help="number of replica groups")
-    text = "ranks per group, which receive torchrun's variables (default: one process without them)"
+    add("--groups", type=number, required=True, metavar="N", help="number of replicas")
+    text = "ranks per replica, which receive torchrun's variables (default: one process without them)"
     add("--nproc-per-group", type=number, metavar="M", help=text)
-    text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
+    text = "give each replica K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
     add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
-    add("--log-dir", type=Path, metavar="DIR", help="also write each group's output to a file")
-    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
+    add("--log-dir", type=Path, metavar="DIR", help="also write each replica's output to a file")
     add_settings(parser, COMMON)
+    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
     ends = parser.add_argument_group("restarts and shutdown")
     most = LaunchSpec.max_restarts
     text = (
-        f"restarts per group without progress, at most {EARLY_RESTARTS} before it has joined the job; -1: "
+        f"restarts per replica without progress, at most {EARLY_RESTARTS} before it has joined the job; -1: "
         f"no limit (default: {most})"
     )
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
@@ -109,17 +108,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for flag, default, text in (
         ("--max-restart-delay", LaunchSpec.max_restart_delay_s, "maximum restart delay"),
         ("--healthy-after", LaunchSpec.healthy_after_s, "run time after which the restart delay is reset"),
-        ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when stopping groups"),
+        ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when stopping replicas"),
     ):
         text = f"{text} (default: {default:g} s)"
         ends.add_argument(flag, type=argument(seconds()), default=default, metavar="S", help=text)
     add_time_limits(ends)
-    text = "drop a rank that fails twice in a row, as long as K ranks remain in the group (default: M)"
+    text = "drop a rank that fails twice in a row, as long as K ranks remain in the replica (default: M)"
     ends.add_argument("--min-nproc-per-group", type=number, metavar="K", help=text)
     add = parser.add_argument_group("names and output").add_argument
-    text = "groups are PREFIX-0, PREFIX-1 ... (default: trainer)"
+    text = "replicas are PREFIX-0, PREFIX-1 ... (default: trainer)"
     add("--prefix", type=argument(read_name), default="trainer", help=text)
-    text = "number of the first group (default: 0)"
+    text = "number of the first replica (default: 0)"
     add("--first-index", type=argument(whole(0)), default=0, metavar="I", help=text)
     add("--no-color", action="store_true", help="no colours in a terminal")
     rest = [name for name in (*_FLAGS, *_TRAINERS) if name not in COMMON]
@@ -206,7 +205,7 @@ def run(args: argparse.Namespace) -> int:
             environ |= as_variables({name: getattr(settings, name) for name in CONNECTION})
             context.pipe.probe_etcd(settings)
         say(f"job {settings.job} on {url}; check its status with: {status_command(settings, url)}")
-        groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
+        groups = f"{spec.num_groups} replicas" if spec.num_groups > 1 else "1 replica"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         if shares_gpu(spec, environ):
             say(SHARING)
@@ -238,7 +237,7 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     )
     if settings.alone:
         raise ConfigError(
-            "standalone mode cannot be launched, because the groups would not train together: run "
+            "standalone mode cannot be launched, because the replicas would not train together: run "
             "the script directly with python or torchrun, or unset FTKIT_ALONE"
         )
     if settings.embedded and settings.min_replicas > spec.num_groups:

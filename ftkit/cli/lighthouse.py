@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare torchft's flags."""
     add = parser.add_argument
     add("--bind", default="[::]:29510", metavar="HOST:PORT", help="where to listen (default: [::]:29510)")
-    add("--min_replicas", type=int, required=True, metavar="N", help="fewest replica groups in a quorum")
+    add("--min_replicas", type=int, required=True, metavar="N", help="fewest replicas in a quorum")
     add("--join_timeout_ms", type=int, metavar="MS", help="the replicas' join_timeout, at least 10 s")
     add("--heartbeat_timeout_ms", type=int, metavar="MS", help="the replicas' lease_ttl, at least 2 s")
     add("--quorum_tick_ms", type=int, metavar="MS", help="not needed: a quorum forms as soon as it can")

@@ -37,7 +37,7 @@ Fault tolerant PyTorch training over etcd.
 PURPOSES = {
     "Train": {
         "run": "start a script on one node, in place of torchrun",
-        "launch": "start several replica groups on this machine, and restart those that fail",
+        "launch": "start several replicas on this machine, and restart those that fail",
         "lighthouse": "start an etcd in place of torchft_lighthouse",
     },
     "Try ftkit and check a setup": {
@@ -50,12 +50,12 @@ PURPOSES = {
         "watch": "follow arrivals, departures and aborts as they happen",
         "dashboard": "show a live view of the job in the browser or the terminal",
         "report": "summarize a job's faults, their costs and the skipped data",
-        "stack": "print the Python stacks of a replica group, even a hung one",
+        "stack": "print the Python stacks of a replica, even a hung one",
         "jobs": "list the jobs in an etcd with their state",
     },
     "Manage a job": {
-        "drain": "ask a replica group to leave at its next step boundary",
-        "evict": "remove a replica group, and kill it if it does not leave in time",
+        "drain": "ask a replica to leave at its next step boundary",
+        "evict": "remove a replica, and kill it if it does not leave in time",
         "checkpoint": "list, verify or export the checkpoints in a directory",
         "delete": "delete the etcd keys of a job that is not running",
     },

@@ -3,9 +3,9 @@
 The job keeps a log of its events in its checkpoint directory, and the command needs nothing else. Without
 DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. The job may still be running.
 
-One fault is one row. In a job of one replica group, its cost includes the restart and the repeated steps.
-If all groups fail together, they share one row `total loss`, and the JSON lists their faults in its `parts`.
-A rank that hangs looks like the ranks that wait for it, so the host of a hang is usually unknown if the group
+One fault is one row. In a job of one replica, its cost includes the restart and the repeated steps. If all
+replicas fail together, they share one row `total loss`, and the JSON lists their faults in its `parts`. A
+rank that hangs looks like the ranks that wait for it, so the host of a hang is usually unknown if the replica
 has several.
 
 Faults that occur together share their cost. Brief suspensions, and stalls below the job's timeout, can go

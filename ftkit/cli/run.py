@@ -1,17 +1,18 @@
 """Run one node of a job, and exit with a code that tells a scheduler whether to start it again.
 
-Use this command in place of python or torchrun under Slurm, Kubernetes or systemd. It starts a group's
-ranks on this node, and stops all ranks on all nodes of the group if one of them fails. After SIGTERM, the
-group leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
+Use this command in place of python or torchrun under Slurm, Kubernetes or systemd. It starts a replica's
+ranks on this node, and stops all ranks on all nodes of the replica if one of them fails. After SIGTERM, the
+replica leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
 
 The command takes torchrun's flags. If no etcd is set, such a command line runs one job with an embedded etcd,
 also in each task of a Slurm array.
 
 By default, restarts are left to the scheduler. With --replicas-per-node, --max-restarts or --standby, the
-command itself restarts a failed group while the node's other groups train, and exits when all have ended. A
-group on several nodes restarts on all of them, and waits for a host to take the place of a node that is lost.
+command itself restarts a failed replica while the node's other replicas train, and exits when all have ended.
+A replica on several nodes restarts on all of them, and waits for a host to take the place of a node that is
+lost.
 
-Under Slurm and in an indexed Kubernetes Job, the scheduler's variables give the group's name (trainer-0,
+Under Slurm and in an indexed Kubernetes Job, the scheduler's variables give the replica's name (trainer-0,
 trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FTKIT_REPLICA_INDEX or pass
 --replica-id, and for several nodes also pass --node-rank and --master-addr.
 """
@@ -84,19 +85,19 @@ examples:
     ftkit run --standalone --nproc-per-node gpu --max-restarts 10 --checkpoint-dir saved train.py
   one node with 8 GPUs, in a task of a Slurm array or a pod of an indexed Job:
     ftkit run --nproc-per-node 8 -- train.py --lr 0.1
-  the same node with one replica group per GPU, each of which restarts on its own:
+  the same node with one replica per GPU, each of which restarts on its own:
     ftkit run --replicas-per-node 8 --standby -- train.py --lr 0.1
-  two nodes per group under Slurm:
+  two nodes per replica under Slurm:
     srun --ntasks-per-node=1 ftkit run --nnodes 2 --nproc-per-node 8 -- train.py
-  one group on eight nodes that restarts in place, with a ninth node as a spare:
+  one replica on eight nodes that restarts in place, with a ninth node as a spare:
     srun --nodes=9 --ntasks-per-node=1 ftkit run --nnodes 8 --nproc-per-node 8 --standby -- train.py
   the second of two nodes, without a scheduler:
     ftkit run --replica-id trainer-0 --nnodes 2 --node-rank 1 --master-addr 10.0.0.5 -- train.py
 
-exit code, the same on all nodes of a group that ends as a whole:
+exit code, the same on all nodes of a replica that ends as a whole:
   0      the script has finished                              do not restart
   2      wrong setting or model, or failed final checkpoint   do not restart
-  75     the group has left after SIGTERM or `ftkit drain`    restart
+  75     the replica has left after SIGTERM or `ftkit drain`  restart
   76     this node is broken                                  restart on another host
   other  a rank has crashed or hung (128 + n for signal n)    restart
 """
@@ -126,9 +127,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     text = "ranks on each node, or gpu, cpu or auto; they receive torchrun's variables (default: one process)"
     add("--nproc-per-node", type=argument(torchrun.read_ranks_per_node), metavar="M", help=text)
-    text = "nodes per replica group; every N consecutive tasks of the scheduler form a group (default: 1)"
+    text = "nodes per replica; every N consecutive tasks of the scheduler form a replica (default: 1)"
     add("--nnodes", type=argument(torchrun.read_nodes), metavar="N", help=text)
-    text = "rank of this node in its group (default: from the scheduler)"
+    text = "rank of this node in its replica (default: from the scheduler)"
     add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
     text = (
         "shell command that runs before each start of the ranks; if it fails or takes longer than --timeout, "
@@ -139,25 +140,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "watch this provider's instance metadata, and leave in time after a preemption notice (default: off)"
     )
     add("--notices", type=argument(read_notices), metavar="{aws,azure,gcp,gcp:SECONDS}", help=text)
-    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
     add_settings(parser, COMMON)
+    add("--torchft", action="store_true", help="make `import torchft` give ftkit in the script")
     restarts = parser.add_argument_group(
         "restarts in place",
-        "Each of these flags makes the command restart failed groups.",
+        "Each of these flags makes the command restart failed replicas.",
     )
-    text = "divide the node's ranks and GPUs among R replica groups (default for --nproc-per-node: R)"
+    text = "divide the node's ranks and GPUs among R replicas (default for --nproc-per-node: R)"
     restarts.add_argument("--replicas-per-node", type=argument(whole(1)), metavar="R", help=text)
-    text = f"restarts per group without progress; -1: no limit (default: {LaunchSpec.max_restarts})"
+    text = f"restarts per replica without progress; -1: no limit (default: {LaunchSpec.max_restarts})"
     restarts.add_argument("--max-restarts", type=argument(whole(-1)), metavar="N", help=text)
     add_standby(restarts)
     add_time_limits(parser.add_argument_group("time limits"))
     add_program(parser)
     torchrun.add_flags(parser)
     about = (
-        "The defaults come from the scheduler. --master-addr is the address of the group's first node. The\n"
-        "default --master-port is derived from the names of the job, the run and the group."
+        "The defaults come from the scheduler. --master-addr is the address of the replica's first node.\n"
+        "The default --master-port is derived from the names of the job, the run and the replica."
     )
-    add_settings(parser, _OF_THE_GROUP, title="settings of the group", about=about)
+    add_settings(parser, _OF_THE_GROUP, title="settings of the replica", about=about)
     about = "These settings are validated, and passed to every rank as environment variables."
     add_settings(parser, [n for n in _PASSED_ON if n not in COMMON], title="other settings", about=about)
 
@@ -248,7 +249,7 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
             shared.setdefault("OMP_NUM_THREADS", "1")
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
         if is_lone and settings.progress_timeout is None:
-            say("a job with one replica group has no peer that notices a hang; set --progress-timeout")
+            say("a job with one replica has no peer that notices a hang; set --progress-timeout")
         places = Places(settings, spec.run_id, spec.nodes) if has_spares else None
         console = Console(sys.stdout, colour=False, width=spec.label_width)
         return Launcher(context, spec, shared, console, rendezvous, places).run()
@@ -257,11 +258,11 @@ def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
 def _require_one_host(first_host: str, environ: Mapping[str, str], say: Callable[[str], None]) -> None:
     """Refuse a group without a token that is known to span hosts. Anyone could pose as one of its nodes."""
     if not is_this_host(first_host):
-        raise missing_token(f"the group's first node, {first_host}, is not this host")
+        raise missing_token(f"the replica's first node, {first_host}, is not this host")
     if environ.get("SLURM_STEP_NUM_NODES", "1") != "1":
         raise missing_token("srun has started this command on several hosts")
     if not is_loopback(first_host):
-        say("FTKIT_TOKEN is not set, so only nodes on this host can join this group")
+        say("FTKIT_TOKEN is not set, so only nodes on this host can join this replica")
 
 
 def _command(text: str) -> str:
@@ -332,8 +333,8 @@ def _has_spares(args: argparse.Namespace, place: Placement, in_place: bool) -> b
         return False
     if (place.has_spares or is_unnumbered) and (args.node_rank is not None or args.master_addr):
         raise ConfigError(
-            "give both --node-rank and --master-addr to a group without spare hosts, and neither to a group "
-            "with them, whose hosts find their ranks and the first node through etcd"
+            "give both --node-rank and --master-addr to a replica without spare hosts, and neither to a "
+            "replica with them, whose hosts find their ranks and the first node through etcd"
         )
     return place.has_spares or is_unnumbered
 
@@ -374,11 +375,11 @@ def _settings(args: argparse.Namespace, place: Placement, has_spares: bool) -> S
     if settings.embedded and not (may_embed or args.standalone):
         raise ConfigError(
             "the etcd address `embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to the URL of an "
-            "etcd that all replica groups can reach, or pass --standalone"
+            "etcd that all replicas can reach, or pass --standalone"
         )
     if (args.nnodes or 1) > 1 and found["replica_id"] is None and "replica_id" in unset:
         raise ConfigError(
-            f"--nnodes {args.nnodes} needs --replica-id, with the same name on all nodes of the group"
+            f"--nnodes {args.nnodes} needs --replica-id, with the same name on all nodes of the replica"
         )
     return settings
 
@@ -458,7 +459,7 @@ def _rendezvous(
     """Return the ports and keys with which the group's nodes connect to node 0, or raise ConfigError."""
     if settings.master_addr is None and not spec.has_spares:
         raise ConfigError(
-            "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
+            "the address of the replica's first node is unknown: pass --master-addr. Under Slurm, you can "
             "start one task per node instead, and in Kubernetes you can give the pods a subdomain"
         )
     own = offered = _access(settings, spec.run_id, settings.replica_id)

@@ -27,6 +27,9 @@ options for a job of several replicas:
   --job NAME            the job's name, which its replicas share
   --expected-replicas N
                         the number of replicas that the job is planned for
+  --planned-world-size N
+                        batches in each step, however many processes are alive
+                        (default: one for each process that the job starts with)
 
 help:
   -h, --help            show this text
@@ -43,33 +46,39 @@ examples:
 usage: ftkit launch --groups N [options] -- train.py [arguments]
 
 Start several replicas of a script on this machine, and restart those that
-fail. A replica group is one full copy of the model. The other groups train on
-while one is down. Ctrl-C stops all groups after their current step.
+fail. A replica is one full copy of the model. While one is down, the others
+take over its batches, or wait if the script's loop does not allow that. Ctrl-C
+stops all replicas after their current step.
 
 common options:
-  --groups N            the number of replica groups
-  --nproc-per-group M   processes per group, which receive torchrun's variables
-                        (default: one process without them)
+  --groups N            the number of replicas
+  --nproc-per-group M   processes per replica, which receive torchrun's
+                        variables (default: one process without them)
   --devices-per-group K
-                        give each group K GPUs of its own
+                        give each replica K GPUs of its own
+  --planned-world-size N
+                        batches in each step, however many processes are alive
+                        (default: one for each process that the job starts with)
   --checkpoint-dir DIR  save checkpoints in this directory or URL, and resume
                         from the newest one
-  --min-replicas N      wait while fewer groups are alive (default: 1)
-  --max-restarts N      restarts per group without progress (default: 10)
+  --max-restarts N      restarts per replica without progress (default: 10)
 
 options for a job on several machines:
-  --etcd URLS           the etcd through which the groups find each other
+  --etcd URLS           the etcd through which the replicas find each other
                         (default: the command starts its own)
-  --job NAME            the job's name, which its groups share
+  --job NAME            the job's name, which its replicas share
+  --expected-replicas N
+                        the number of replicas on all machines together
+  --first-index I       the number of this machine's first replica (default: 0)
 
 help:
   -h, --help            show this text
   --help-all            show all options, more examples and the exit codes
 
 examples:
-  two groups of one process:
+  two replicas of one process:
     ftkit launch --groups 2 -- train.py --lr 0.1
-  four groups with two GPUs each:
+  four replicas with two GPUs each:
     ftkit launch --groups 4 --nproc-per-group 2 --devices-per-group 2 -- train.py
 """,
 }

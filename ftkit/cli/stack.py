@@ -1,10 +1,10 @@
-"""Print the Python stacks of all threads in all ranks of a replica group.
+"""Print the Python stacks of all threads in all ranks of a replica.
 
 The command works from any host that can reach etcd, and needs the same access as `ftkit drain`. It also works
-for a group that hangs, even if the group holds the GIL or has already been excluded from the job. Training
-continues meanwhile.
+for a replica that hangs, even if the replica holds the GIL or has already been excluded from the job.
+Training continues meanwhile.
 
-The group must have joined the job, and the command needs write access to the job's keys. It shows no C or
+The replica must have joined the job, and the command needs write access to the job's keys. It shows no C or
 CUDA frames, and nothing of a suspended process. If a rank does not answer within a second, its stacks are
 collected with a signal handler, which can crash a rank that is running Python code.
 """

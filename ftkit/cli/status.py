@@ -1,29 +1,29 @@
 """Show a job's members, quorum and step, and which members are healing (receiving state from a peer).
 
-A quorum is the agreed set of replica groups that train together.
+A quorum is the agreed set of replicas that train together.
 
 All members of a quorum commit each step together, so they are at the same step. Each member publishes its
 other metrics every few seconds (--stats-interval of `ftkit launch`), or less often in a large job, and the
-column `reported` shows their age. With local training, the table shows rounds and inner steps. For a group
+column `reported` shows their age. With local training, the table shows rounds and inner steps. For a replica
 with several ranks, it shows which rank the others are waiting for.
 
-If the job is not training, the command shows what the replica groups are waiting for. It also lists the last
-five faults of `ftkit report`.
+If the job is not training, the command shows what the replicas are waiting for. It also lists the last five
+faults of `ftkit report`.
 
-The time per step of a group is that of its slowest rank. With local training it is that of rank 0, per inner
-step. Without a loader of torch or ftkit, `data` is an estimate: the time after an update and between
+The time per step of a replica is that of its slowest rank. With local training it is that of rank 0, per
+inner step. Without a loader of torch or ftkit, `data` is an estimate: the time after an update and between
 micro-batches, including any logging there. If such a loop fetches its batch after zero_grad(), put the fetch
 in `with manager.section("data"):`. Waiting on the future of manager.allreduce counts as `compute`, and
 waiting for a checkpoint belongs to none of these.
 
 A straggler needs at least 1 ms, 2 percent of the step, and about 10 percent of its peers' `data` plus
-`compute` longer than they do. Noisy step times delay that verdict. If most groups are slow, their speed
-counts as normal. Among more than 64 groups, a straggler can hide another that is less slow. With
---drain-stragglers, it leaves when that has looked worthwhile for 48 steps and 10 seconds, and no other group
-is leaving. If a drain does not make the job faster, no further straggler is drained. None is drained under
-DiLoCo with fragment_sync_delay=None, where no group waits.
+`compute` longer than they do. Noisy step times delay that verdict. If most replicas are slow, their speed
+counts as normal. Among more than 64 replicas, a straggler can hide another that is less slow. With
+--drain-stragglers, it leaves when that has looked worthwhile for 48 steps and 10 seconds, and no other
+replica is leaving. If a drain does not make the job faster, no further straggler is drained. None is drained
+under DiLoCo with fragment_sync_delay=None, where no replica waits.
 
-With --json, `state` is training, stalled, forming (a quorum is about to form), waiting or empty (no group
+With --json, `state` is training, stalled, forming (a quorum is about to form), waiting or empty (no replica
 runs). For an empty job, `ending` holds the verdict, as in `ftkit jobs`. `step_time` is the time of the latest
 reported step, `left_s` the expected time until the end, and `local` is true for DiLoCo and LocalSGD.
 """

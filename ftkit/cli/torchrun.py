@@ -61,7 +61,7 @@ def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     add(
         "--rdzv-backend", metavar="NAME", help="static, or c10d, with which the first node numbers the others"
     )
-    add("--rdzv-endpoint", metavar="HOST:PORT", help="where the group's first node listens")
+    add("--rdzv-endpoint", metavar="HOST:PORT", help="where the replica's first node listens")
     add("--rdzv-id", metavar="ID", help="name of the run, unless --run-id or Slurm gives one")
     add("--rdzv-conf", metavar="KEY=VALUE,...", help="is_host, join_timeout and timeout")
     add("--local-addr", type=argument(read_host), metavar="HOST", help="the same as --bind")
@@ -98,7 +98,7 @@ def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
         "--signals-to-handle",
         type=argument(_signals),
         metavar="SIG,...",
-        help="further signals that stop the group",
+        help="further signals that stop the replica",
     )
     add("--shutdown-timeout", type=argument(seconds()), metavar="S", help="time between SIGTERM and SIGKILL")
     add("--monitor-interval", type=argument(seconds()), help=argparse.SUPPRESS)
@@ -118,7 +118,7 @@ def read_nodes(text: object) -> int:
     counts = [whole(1)(part) for part in str(text).split(":", 1)]
     if counts[0] != counts[-1]:
         raise ValueError(
-            f"a replica group has a fixed size, so write --nnodes {counts[-1]}. To train on while nodes come "
+            f"a replica has a fixed size, so write --nnodes {counts[-1]}. To train on while nodes come "
             f"and go, write --nnodes 1 --min-replicas {counts[0]} --max-replicas {counts[-1]} --etcd URL, "
             "which makes each node a replica (stage 2 in docs/first-script.md)"
         )
@@ -216,7 +216,7 @@ def translate(args: argparse.Namespace) -> Iterator[str]:
         yield "--log-line-prefix-template has no effect without --tee"
     if (args.replicas_per_node or 1) > 1 and (args.tee or args.redirects or args.local_ranks_filter):
         raise ConfigError(
-            "--tee, --redirects and --local-ranks-filter apply to one replica group; with "
+            "--tee, --redirects and --local-ranks-filter apply to one replica; with "
             "--replicas-per-node, select the lines by the replica's name, which precedes each"
         )
     if args.local_addr and args.bind:
@@ -263,7 +263,7 @@ def _translate_rendezvous(args: argparse.Namespace) -> Iterator[str]:
     if not args.rdzv_endpoint:
         return
     if nodes == 1 and (args.rdzv_backend == "c10d" or args.standalone):
-        yield "--rdzv-endpoint has no effect, because the group has one node (--nnodes)"
+        yield "--rdzv-endpoint has no effect, because the replica has one node (--nnodes)"
         return
     if args.master_addr or args.master_port:
         yield "--rdzv-endpoint overrides --master-addr and --master-port"

@@ -1,9 +1,9 @@
 """Follow a job live, with one line for each quorum, join, departure, abort and operator request.
 
-A quorum is the agreed set of replica groups that train together.
+A quorum is the agreed set of replicas that train together.
 
-The output starts with the job's most recent quorums, the faults since the first of them, and the groups that
-are currently live. `ftkit report` shows the whole past.
+The output starts with the job's most recent quorums, the faults since the first of them, and the replicas
+that are currently live. `ftkit report` shows the whole past.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
 
     def listing(keys: Sequence[KV], _revision: int) -> None:
         found = {kv.key: kv.value for kv in keys}
-        text = f"no replica group has joined job {settings.job} yet"
+        text = f"no replica has joined job {settings.job} yet"
         nothing = [] if found else [Moment(event="empty", text=text)]
         inbox.put(nothing or timeline.listed(found, num_history=args.history))
 

@@ -17,5 +17,5 @@ def describe_mix(one: str, its_release: str, other: str, other_release: str) -> 
     """Return the error for two parts of a group that have different releases."""
     return (
         f"{one} has ftkit {its_release or '(unknown)'}, but {other} has ftkit {other_release}; "
-        "install the same release on all nodes of the group"
+        "install the same release on all nodes of the replica"
     )

@@ -76,7 +76,8 @@ ASSERTION = "device-side assert triggered"
 _BUG_TEXT = re.compile(rf"{ASSERTION}|invalid device ordinal|no kernel image is available")
 """The errors of CUDA that mean an index out of range, a wrong device number, or a build for another GPU."""
 _PEER_TEXT = re.compile(
-    r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer|a rank of this group has stopped"
+    r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer"
+    r"|a rank of this replica has stopped"
 )
 
 

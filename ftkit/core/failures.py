@@ -112,7 +112,7 @@ def ending(finished: Finished | None, writer: Departed | None, *, non_finite: bo
     Every command takes its verdict from here.
     """
     if finished is None:
-        return "stopped", "no replica group is running"
+        return "stopped", "no replica is running"
     step = finished.version.step
     if non_finite:
         return "non-finite", f"training has ended at step {step}, but its state has NaN or infinite values"
@@ -123,4 +123,4 @@ def ending(finished: Finished | None, writer: Departed | None, *, non_finite: bo
             f"training has ended at step {step}, but the rest of the script is still running on "
             f"{owing.replica_id}, or has failed there, so its result may be missing"
         )
-    return "finished", f"training has finished at step {step}; no replica group is running"
+    return "finished", f"training has finished at step {step}; no replica is running"

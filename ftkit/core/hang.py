@@ -53,9 +53,9 @@ class Activity(NamedTuple):
 class HangAction(Enum):
     """The action to take when a replica group starts to hang, stays hung or recovers."""
 
-    HANGS = "exclude the group"
-    IS_BACK = "let the group join again"
-    STAYS_HUNG = "kill the group"
+    HANGS = "exclude the replica"
+    IS_BACK = "let the replica join again"
+    STAYS_HUNG = "kill the replica"
 
 
 class HangDetector:

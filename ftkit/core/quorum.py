@@ -223,7 +223,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     chosen = _admit(view, admissible, old, returning, policy)  # rule 5
     chosen = _within_reach(candidates, chosen, old, policy)
     if len(chosen) < policy.min_replicas:  # rule 3
-        return Wait(reason=f"{len(chosen)} of at least {policy.min_replicas} replica groups are ready")
+        return Wait(reason=f"{len(chosen)} of at least {policy.min_replicas} replicas are ready")
     best = max(candidates[r].version for r in chosen)
     if best < FRESH:
         return Wait(reason="no live member has a complete state; a replica that has one must join")
@@ -250,7 +250,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         is_first = all(candidates[r].trains_since is None for r in chosen)
         if is_first and len(chosen) < policy.expected_replicas:
             wait = wait or _wait_for_expected(view, chosen, policy, now)
-            reason += f"; only {len(chosen)} of {policy.expected_replicas} expected replica groups were ready"
+            reason += f"; only {len(chosen)} of {policy.expected_replicas} expected replicas were ready"
         wait = wait or _wait_to_gather(view, chosen, policy, now)
         if wait is not None:
             return wait
@@ -450,7 +450,7 @@ def _wait_for_expected(view: View, chosen: list[str], policy: Policy, now: float
     until = min(view.tickets_seen.get(r, now) for r in chosen) + policy.start_timeout
     if now >= until:
         return None
-    ready = f"{len(chosen)} of {policy.expected_replicas} expected replica groups are ready"
+    ready = f"{len(chosen)} of {policy.expected_replicas} expected replicas are ready"
     return Wait(reason=f"{ready}; waiting up to {policy.start_timeout:g} s for the others", until=until)
 
 
@@ -467,7 +467,7 @@ def _wait_to_gather(view: View, chosen: list[str], policy: Policy, now: float) -
     if now >= until or full:
         return None
     more = f"; {_names(late)} may still ask to join" if late else ""
-    return Wait(reason=f"gathering replica groups for {policy.gather_window:g} s{more}", until=until)
+    return Wait(reason=f"gathering replicas for {policy.gather_window:g} s{more}", until=until)
 
 
 def next_id(view: View, tickets: Iterable[Ticket]) -> int:

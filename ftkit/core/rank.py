@@ -380,15 +380,15 @@ class Rank:
         self.drift.found = bool(status.states_differ)
         self.has_waited = self.has_waited or bool(status.has_waited)
         if status.is_leaving:
-            self.leave("another rank of the group leaves", now)
+            self.leave("another rank of the replica leaves", now)
         if self.phase is Phase.COMPUTING and not self.resumes:
             if status.is_over and status.is_step_lost:
-                self.fail("another rank of the group cannot continue")
+                self.fail("another rank of the replica cannot continue")
             elif status.is_over:
                 if now - self._salvaged_at >= self._patience_s:  # the peers may be waiting for this member
                     self._failures = 0
                 self._salvaged_at = now
-                self.leave_quorum("another rank of the group cannot continue")
+                self.leave_quorum("another rank of the replica cannot continue")
                 self.resumes = True
             return
         # A group has the version of its slowest rank.
@@ -398,7 +398,7 @@ class Rank:
         if is_split := status.max_quorum != status.min_quorum:
             self._void = status.max_quorum  # one rank has accepted an offer that another has not received yet
         if status.is_over or is_split:
-            self.leave_quorum("another rank of the group cannot continue")
+            self.leave_quorum("another rank of the replica cannot continue")
             self._left = status.left_quorum  # all must accept the same offers, even if only some connected
         elif self.phase is Phase.COMPUTING:  # the rendezvous is over, and all know whether the step continues
             self.resumes = False
@@ -872,7 +872,7 @@ class Rank:
         outcome = unpack(RankVerdict, numbers)
         if outcome.has_failed or not is_approved:
             self.drift.found = self.drift.found or bool(outcome.states_differ)
-            self.fail("the vote of another rank of the group failed")
+            self.fail("the vote of another rank of the replica failed")
             self.phase = Phase.READY
             return False
         self.drift.committed(self.version.step)

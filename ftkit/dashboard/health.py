@@ -141,7 +141,7 @@ def judge(status: Report, *, num_training: int, expected: int, etcd_error: str =
     if checkpoint.non_finite:
         return "non-finite", "the newest checkpoint has NaN or infinite values; restart the job to go back"
     if num_training < expected:
-        return "degraded", f"only {num_training} of {expected} expected replica groups are training"
+        return "degraded", f"only {num_training} of {expected} expected replicas are training"
     if checkpoint.error:
         return "at-risk", "the job trains, but its progress is not being saved"
     if etcd_error or status.broken:

@@ -417,7 +417,7 @@ def _goodput(job: JobView, told: Account, state: str, wall: float) -> Goodput | 
 def _state(job: JobView, view: View, policy: Policy, now: float) -> tuple[str, str]:
     if job.config is None and job.quorum is None and not (job.members or job.tickets or job.departed):
         known = f"; other jobs in etcd: {', '.join(job.others)} (see --job)" if job.others else ""
-        return "empty", f"no replica group has joined job {job.name} yet{known}"
+        return "empty", f"no replica has joined job {job.name} yet{known}"
     if not job.members and job.finished is None and (hosts := describe_hosts(job)):
         return "waiting", f"the ranks are starting, or a node is missing ({hosts})"
     if not job.members:

@@ -105,9 +105,7 @@ def render(report: Report) -> str:
     if report.members:
         num = sum(m.live for m in report.members)
         expected = report.expected_replicas
-        live = (
-            count(num, "replica group") if num > expected else f"{num} of {count(expected, 'replica group')}"
-        )
+        live = count(num, "replica") if num > expected else f"{num} of {count(expected, 'replica')}"
         meaning = "" if report.membership_only else " (the set that trains together)"
         lines.append(f"  {live} live, at least {report.min_replicas} must be in a quorum{meaning}")
         cells = columns(report.members, report.time, local=report.local)

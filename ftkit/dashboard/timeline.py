@@ -160,7 +160,7 @@ def _exit_id(replica_id: str, incarnation: str, *, is_graceful: bool) -> str:
 
 
 def _describe(number: int, names: Sequence[str], reason: str) -> str:
-    text = f"quorum {number}: {count(len(names), 'replica group')} ({_some(names)})"
+    text = f"quorum {number}: {count(len(names), 'replica')} ({_some(names)})"
     return f"{text}, {reason}" if reason else text
 
 

@@ -68,7 +68,7 @@ class ShardTable:
             sizes.add(tuple(size))
         if len(sizes) > 1:
             raise GroupError(
-                "the replica groups do not hold the same model: their shards add up to different tensor sizes"
+                "the replicas do not hold the same model: their shards add up to different tensor sizes"
             )
 
     def represents(self, number: int) -> bool:

@@ -129,7 +129,7 @@ class CoreDriver:
 
     def announce(self, record: Record) -> None:
         """Update this replica group's entry in etcd after its network addresses have changed."""
-        assert self._ready is not None, "the group has asked to join"
+        assert self._ready is not None, "the replica has asked to join"
         self._ready = msgspec.structs.replace(self._ready, record=record)
         if self._admitted is not None:
             self.feed_now(ev.Ready(record=record, run=self._ready.run))

@@ -337,7 +337,7 @@ class Keeper:
             self._core.join(ready, self._admission())
         else:
             missing = ", ".join(str(r) for r in self._group.missing()[:8])
-            self._tell_waiting(f"waiting for rank {missing} of this replica group")
+            self._tell_waiting(f"waiting for rank {missing} of this replica")
 
     def _is_local(self, hello: msg.Hello) -> bool:
         return hello.pids == pid_space()
@@ -516,10 +516,10 @@ class Keeper:
         left = ", ".join(map(str, sorted(self._group.goodbyes)))
         # A script may end earlier on some ranks, for example while rank 0 saves the model.
         is_orderly = all(goodbye.how == "left" for goodbye in self._group.goodbyes.values())
-        text = "%s: rank %s has left the job, so the other ranks of its group leave too"
+        text = "%s: rank %s has left the job, so the other ranks of its replica leave too"
         logger.log(logging.INFO if is_orderly else logging.WARNING, text, self._name, left)
         self._group.deserted = True
-        self._tell_all(ev.Leave(what=f"rank {left} of the group has left"))
+        self._tell_all(ev.Leave(what=f"rank {left} of the replica has left"))
         self._feed_goodbye()
 
     def _tell_all(self, message: msg.ToRank) -> None:
@@ -736,7 +736,7 @@ class Keeper:
         if rank is not None and self._group.size > 1:
             how = f"rank {rank}: {how}"
         logger.warning("%s is dead: %s", self._name, how)
-        message = f"the replica group {self._name} has stopped: {how}"
+        message = f"the replica {self._name} has stopped: {how}"
         self._tell_all(msg.Refused(error=GroupOver.__name__, message=message))
         progress = self._read_progress(rank if rank is not None and self._liveness.reports(rank) else 0)
         self._end(ev.Died(how, FRESH if progress is None else progress.version, origin.failure))
@@ -772,8 +772,8 @@ class Keeper:
 
     def _give_up(self) -> None:
         logger.error(
-            "%s: could not report the group's exit to etcd within `takeover_after` seconds, so the keeper "
-            "exits. The other replicas learn of the exit from the expiry of the group's lease",
+            "%s: could not report the replica's exit to etcd within `takeover_after` seconds, so the keeper "
+            "exits. The other replicas learn of the exit from the expiry of the replica's lease",
             self._name,
         )
         self._loop.stop()

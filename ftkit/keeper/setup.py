@@ -60,7 +60,7 @@ class SetupDesk:
         name = self._settings.replica_id
         reached = min(self._barriers)
         if reached < question.barriers:
-            return SetupStatus(waits_for="the other ranks of this group")
+            return SetupStatus(waits_for="the other ranks of this replica")
         members = self._members(question.run)
         # After a loss of all hosts, the keys of the dead members remain until their leases expire.
         if name in members and time.monotonic() < self._changed_at + self._settings.lease_ttl:

@@ -89,7 +89,7 @@ class LaunchedJob:
         if reason := why_impossible(kind, roster):
             raise ConfigError(reason)
         if replica_id and not TABLE[kind].whom:
-            raise ConfigError(f"{kind} hits all replica groups; omit the name {replica_id!r}")
+            raise ConfigError(f"{kind} hits all replicas; omit the name {replica_id!r}")
         names = [target.replica_id for target in roster.targets]
         if replica_id and replica_id not in names:
             why = roster.why_not.get(replica_id, f"the job's members are {names}")

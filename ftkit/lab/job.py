@@ -350,7 +350,7 @@ class LocalJob(Closing):
         The group must have started, because its pid is taken from its log.
         """
         life = self.history.newest_life(name)
-        assert life is not None, "only a group that has started can be a victim"
+        assert life is not None, "only a replica that has started can be a victim"
         pid = life.pid
         return Victim(name, pid, self._faults, lambda: is_trainer(pid, name))
 

@@ -102,7 +102,7 @@ def find_blame(outcome: StartOutcome, nproc: int) -> Blame:
     key = max((key for key, one in outcome.symptoms.items() if may_be_cause(one)), key=weight, default=None)
     if key is None:
         host = "" if reported.kind is Kind.OUTSIDE else reported.host
-        hung = "the group" if reported.rank is None else f"rank {reported.rank} on {host}"
+        hung = "the replica" if reported.rank is None else f"rank {reported.rank} on {host}"
         cause = f"{hung} has stopped making progress" if reported.kind is Kind.HANG else outcome.cause
         return Blame(replace(reported, host=host), f"{reported.kind.value} {reported.error}", cause)
     symptom = outcome.symptoms[key]

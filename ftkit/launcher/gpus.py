@@ -56,9 +56,9 @@ def need_gpus(environ: Mapping[str, str], groups: int, per_group: int) -> None:
     """Raise ConfigError if the groups cannot have GPUs of their own. Some would train on the CPU instead."""
     count = len(visible_gpus(environ)) if per_group else 0
     if count < groups * per_group and (count or "CUDA_VISIBLE_DEVICES" in environ):
-        sharing = ". Without --devices-per-group, the groups share the only GPU" if count == 1 else ""
+        sharing = ". Without --devices-per-group, the replicas share the only GPU" if count == 1 else ""
         raise ConfigError(
-            f"{groups} groups with {per_group} GPU(s) each need {groups * per_group} GPUs, but only {count} "
-            "can be used on this machine; start fewer groups or ranks, or check CUDA_VISIBLE_DEVICES"
-            + sharing
+            f"{groups} replicas with {per_group} GPU(s) each need {groups * per_group} GPUs, but only "
+            f"{count} can be used on this machine; start fewer replicas or ranks, or check "
+            "CUDA_VISIBLE_DEVICES" + sharing
         )

@@ -102,7 +102,7 @@ class GroupStart:
         else:  # The script may have caught an exception, or may hang in a collective of its cleanup.
             patient = "progress_timeout" if self._settings.progress_timeout else "--exit-timeout"
             setting = "timeout" if view.failure.kind in (Kind.CRASH, Kind.HANG, Kind.LOST) else patient
-            self._limit("stage", now, setting, "the group has failed, but has not exited")
+            self._limit("stage", now, setting, "the replica has failed, but has not exited")
 
     def _limit(self, name: str, now: float, setting: str, what: str) -> None:
         limits = {

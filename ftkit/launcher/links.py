@@ -124,7 +124,7 @@ class FirstNode:
             self._servers = [self._listen(host, own, admitted.key)]
         except OSError as error:
             raise FtkitError(
-                f"node 0 cannot listen on port {own.port} for the other nodes of its group "
+                f"node 0 cannot listen on port {own.port} for the other nodes of its replica "
                 f"({error.strerror}); choose another port with --master-port or --rdzv-endpoint"
             ) from None
         if admitted.port != own.port:
@@ -170,7 +170,7 @@ class FirstNode:
         asked = msgspec.json.decode(body, type=int)
         node = next((one for one in (asked, *self._assignable) if one not in self._nodes.values()), None)
         if node is None:  # The other host keeps trying.
-            raise net.HandshakeFailed(f"the group already has a node {asked}")
+            raise net.HandshakeFailed(f"the replica already has a node {asked}")
         if is_loopback(self.address):
             self.address = _own_address(peer.sock)
         self._nodes[peer], self._silences[peer] = node, _Silence(self._silence_s)

@@ -201,7 +201,7 @@ class NodeMachine:
             self._end(NodeExit(code, f"{roster.ended.why}, while this host was a spare", True))
         elif roster.is_spare:
             self._since = roster.time
-            self._tell("the group has all its nodes, so this host waits as a spare")
+            self._tell("the replica has all its nodes, so this host waits as a spare")
         elif self._now > self._since + self._settings.quorum_timeout:
             self._end(NodeExit(1, f"quorum_timeout has passed while {why}", is_replaced=True))
         elif self._now > self._since + REPORT_AFTER_S:
@@ -263,7 +263,7 @@ class NodeMachine:
             self._begin(start)
         elif self._now >= self._since + self._settings.quorum_timeout:
             end = NodeExit(
-                1, "not all nodes of the group have started within quorum_timeout", is_replaced=True
+                1, "not all nodes of the replica have started within quorum_timeout", is_replaced=True
             )
             self._emit(Send(end) if self.node == 0 else "giving up on the other nodes")
             self._end(end)

@@ -132,7 +132,7 @@ class StartOutcome(msgspec.Struct, frozen=True, kw_only=True):
         code = shell_code(self.status)
         is_orderly = code in STOP_CODES or not (code or self.view.finished)
         if code == LEFT_EXIT or (is_orderly and (self.stopped or self.view.asked)):
-            return LEFT_EXIT, "the group has left on request and should be started again"
+            return LEFT_EXIT, "the replica has left on request and should be started again"
         if self.view.unsaved and code in (0, FINAL_EXIT):
             return (
                 FINAL_EXIT,

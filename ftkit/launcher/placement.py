@@ -68,8 +68,8 @@ def _in_slurm(environ: Mapping[str, str], nodes: int | None, restarts: bool) -> 
     tasks = _number(environ, "SLURM_STEP_NUM_TASKS") or 1
     if nodes is None and tasks > 1:
         raise ConfigError(
-            f"srun has started {tasks} tasks: pass --nnodes {tasks} if they form one replica group, or "
-            "--nnodes 1 if each task is a replica group"
+            f"srun has started {tasks} tasks: pass --nnodes {tasks} if they form one replica, or "
+            "--nnodes 1 if each task is a replica"
         )
     nodes = nodes or 1
     has_spares = restarts and nodes < tasks < 2 * nodes
@@ -79,7 +79,7 @@ def _in_slurm(environ: Mapping[str, str], nodes: int | None, restarts: bool) -> 
         raise ConfigError(
             f"Slurm has started {tasks} task(s), which is not a multiple of --nnodes {nodes}: "
             "start the command once on each node, with `srun --ntasks-per-node=1 ftkit run ...`. Spare "
-            "tasks need --max-restarts or --standby, and a step with one replica group"
+            "tasks need --max-restarts or --standby, and a step with one replica"
         )
     groups = tasks // nodes
     group, node = divmod((_number(environ, "SLURM_PROCID") or 0) % tasks, nodes)

@@ -63,7 +63,7 @@ class Places:
 
     def follow(self, machine: NodeMachine) -> None:
         """Show the machine the latest reading, and take its wish."""
-        assert machine.election is not None, "the group may have spares"
+        assert machine.election is not None, "the replica may have spares"
         machine.election.see(self._roster, is_busy=machine.phase is NodePhase.RUNNING)
         is_urgent = machine.election.wanted != self._wanted or machine.phase is not self._phase
         self._wanted = machine.election.wanted

@@ -38,10 +38,10 @@ class Difference(Enum):
 
 
 _ADVICE = {
-    Difference.JOB: "Give all nodes of a group the same FTKIT_JOB, and another job another port",
-    Difference.RUN: "If they are separate Slurm jobs that form one group, give all the same --run-id and "
+    Difference.JOB: "Give all nodes of a replica the same FTKIT_JOB, and another job another port",
+    Difference.RUN: "If they are separate Slurm jobs that form one replica, give all the same --run-id and "
     "--replica-id. If they belong to different runs, give each run its own port",
-    Difference.REPLICA: "Give all nodes of a group the same --replica-id, and another group another port",
+    Difference.REPLICA: "Give all nodes of a replica the same --replica-id, and another replica another port",
     Difference.TOKEN: "Give all nodes the same FTKIT_TOKEN",
 }
 

@@ -58,7 +58,7 @@ class Saving:
         if not step or (is_complete and not self.has_trained and not self._error):
             return []
         newest = "no checkpoint" if self._step is None else f"the checkpoint of {unit} {self._step}"
-        why = f"it could not be saved ({self._error})" if self._error else "no group here has saved it"
+        why = f"it could not be saved ({self._error})" if self._error else "no replica here has saved it"
         return [
             f"{unit} {step} is lost if no replica elsewhere continues the job: {why}; a restart "
             f"would find {newest}"

@@ -114,7 +114,7 @@ class LaunchSpec:
             raise ConfigError("--standby has no effect with --max-restarts 0; remove one of them")
         if self.least_ranks > self.num_ranks:
             raise ConfigError(
-                f"--min-nproc-per-group {self.least_ranks} is too large: a group has {self.num_ranks} ranks"
+                f"--min-nproc-per-group {self.least_ranks} is too large: a replica has {self.num_ranks} ranks"
             )
 
     @property

@@ -40,8 +40,8 @@ UNPORTED_S = 120.0
 It cannot tell an unported script from one that is still importing or loading a model.
 """
 _UNPORTED = (
-    "no script has joined the job yet. The groups train together once their scripts use ftkit.Manager or an "
-    "adapter (docs/first-script.md)"
+    "no script has joined the job yet. The replicas train together once their scripts use ftkit.Manager or "
+    "an adapter (docs/first-script.md)"
 )
 _CONNECTING = "waiting for etcd at "
 _CONNECTING_S = 10.0
@@ -222,7 +222,7 @@ class StatusTracker:
         self._saving.has_trained = True
         lines = [f"{name}: training{again} at {group.unit} {step}, after {duration(now - group.out_since)}"]
         if lost:  # After the other line, this one would read like a second failure.
-            why = f"no remaining group had the state of {group.unit} {known}: {self._saving.after_loss()}"
+            why = f"no remaining replica had the state of {group.unit} {known}: {self._saving.after_loss()}"
             lines.insert(0, why)
         survivors = self._survivors
         self._survivors = ""
@@ -295,7 +295,7 @@ class StatusTracker:
                 "" if last.view.stage is ScriptStage.AFTER else " or later"
             )
         joined = any(group.view.joined for group in self.groups.values())
-        return "before any step was trained" if joined else f"before any group had joined job {self._job}"
+        return "before any step was trained" if joined else f"before any replica had joined job {self._job}"
 
 
 def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:

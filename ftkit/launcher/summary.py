@@ -129,7 +129,7 @@ class LaunchSummary:
         if self._signals:
             stop = [f"stopped by {self._signals[0].name} {self._status.at_end()}"]
         elif self._status.have_all_left():
-            stop = [f"all replica groups have left on request {self._status.at_end()}"]
+            stop = [f"all replicas have left on request {self._status.at_end()}"]
         failed = {name: end.code for name, end in self.exits.items() if end.code}
         code, last = self._verdict_of_launch(failed, is_stopped=bool(stop))
         return code, [*stop, *self._status.saved(is_complete=not (stop or failed)), *last]
@@ -142,7 +142,7 @@ class LaunchSummary:
             return code, [*self._last_exception(), text]
         if failed:
             names = ", ".join(f"{name} (exit {code})" for name, code in failed.items())
-            text = f"{len(failed)} of {num} replica groups failed: {names}"
+            text = f"{len(failed)} of {num} replicas failed: {names}"
             return next(iter(failed.values())), [*self._last_exception(), text]
         if any(map(self._status.has_failed_to_save, self.exits)):
             code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
@@ -158,7 +158,7 @@ class LaunchSummary:
             ever = "" if any(self.exits[name].why == DECLINED for name in absent) else "ever "
             return 0, [
                 *lines,
-                f"{len(absent)} of {num} replica groups exited without {ever}joining job {self._job}",
+                f"{len(absent)} of {num} replicas exited without {ever}joining job {self._job}",
             ]
-        groups = f"all {num} replica groups" if num > 1 else "the replica group"
+        groups = f"all {num} replicas" if num > 1 else "the replica"
         return 0, self._hidden_failures() or [f"{groups} ended well"]

@@ -189,7 +189,7 @@ class Launcher:
         elif self._spec.is_scheduled:
             self._say(f"received {number.name}")
         else:
-            grace = f"groups have {self._spec.grace_s:g} s to leave at a step boundary"
+            grace = f"replicas have {self._spec.grace_s:g} s to leave at a step boundary"
             self._say(f"{number.name}: {grace}; repeat the signal to kill them")
         if (notice_s := self._slurm.take_notice(time.monotonic())) is None:
             self._is_hurried = True
@@ -356,7 +356,7 @@ class Launcher:
         for group in self._groups:
             group.kill()
         if killed := self._context.guardian.end():
-            self._say(f"killed {killed} processes that the groups had left behind")
+            self._say(f"killed {killed} processes that the replicas had left behind")
         for group in self._groups:
             group.flush()
         self._read_status()

@@ -38,7 +38,7 @@ class FtkitStrategy:
     See docs/lightning.md for details.
 
     Args:
-        shard: shard the model over the processes of each replica group (HSDP). Start these processes with
+        shard: shard the model over the processes of each replica (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
         settings: the arguments of `ftkit.Manager`, such as `planned_world_size` and `etcd`, and those of
             `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
@@ -51,7 +51,7 @@ class FtkitStrategy:
 
 
 class ModelParallelStrategy:
-    """Lightning's `ModelParallelStrategy` within each replica group, replicated across the groups.
+    """Lightning's `ModelParallelStrategy` within each replica, with averaging across the replicas.
 
     Args:
         arguments: the positional arguments of Lightning's class.

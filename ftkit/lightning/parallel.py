@@ -49,8 +49,8 @@ class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightni
         if rest or (asked != "auto" and asked % shards):
             raise ConfigError(
                 f"data_parallel_size={asked} and tensor_parallel_size={self.tensor_parallel} do not fit a "
-                f"replica group of {ranks} ranks: the group must consist of whole tensor-parallel groups, "
-                "and the job of whole replica groups. Change these sizes, or --nproc-per-node"
+                f"replica of {ranks} ranks: the replica must consist of whole tensor-parallel groups, "
+                "and the job of whole replicas. Change these sizes, or --nproc-per-node"
             )
         with patched(self, world_size=ranks, _data_parallel_size=shards):
             super().setup_environment()

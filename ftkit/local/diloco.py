@@ -656,7 +656,7 @@ class DiLoCo:
         """Return a copy of the global parameters, the outer optimizer's state and the progress counters.
 
         The result is meant for a checkpoint; save the model and the inner optimizer separately. Each rank of
-        a replica group holds its own shard of this state, so call this method on every rank.
+        a replica holds its own shard of this state, so call this method on every rank.
         """
         self._hold_global()
         with self._round.still() as state:

@@ -53,7 +53,7 @@ class InnerAverage:
             raise FtkitError(
                 f"some ranks of {self._peers.name} have run a backward pass while others call the inner "
                 "optimizer's step(). The ranks hold copies of one model, so all must make the same calls; if "
-                "one rank skips a batch or an update, all ranks of its group must skip it"
+                "one rank skips a batch or an update, all ranks of its replica must skip it"
             )
         return total
 

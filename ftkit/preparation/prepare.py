@@ -58,112 +58,27 @@ def prepare(
 ) -> Any:
     """Make the objects of a training script fault tolerant, and return them in the same order.
 
-    A joining replica receives the state of all objects. Call this before the first step::
+    A joining replica receives the state of all objects. Call this on all ranks, before the first step::
 
         model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
-        for epoch in manager.epochs(10):
-            for batch in loader:
-                ...
 
-    **Models and optimizers.** A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or
-    frozen. An optimizer is wrapped in `ftkit.Optimizer`. A `GradScaler` is replaced with ftkit's, even if it
-    is inside another object, such as timm's `NativeScaler`. The script keeps stepping its schedulers itself.
-    A prepared torchmetrics metric combines the values of all ranks in each update, so all ranks must update
-    it together.
+    A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or frozen, and an optimizer in
+    `ftkit.Optimizer`. A `GradScaler` is replaced with ftkit's, also inside another object. The script keeps
+    stepping its schedulers. All ranks must update a prepared torchmetrics metric together.
 
-    **Loaders.** A prepared loader yields this rank's batches, and continues at the job's position in the
-    data. If a step fails, the loader yields that step's batch again. Under `torch.no_grad()`, every rank gets
-    all batches, and no step begins. You may also prepare a new loader within `manager.epochs`, which then
-    serves for that epoch only.
-
-    With a `DistributedSampler`, the ranks get the same batches as under DDP. Without one, the ranks take the
-    loader's batches in turn, in the order that the first rank's sampler gives. If the loader reads a stream
-    (an `IterableDataset`), each rank reads all of it, and keeps only its own batches.
-
-    At the end of the data, there may be no batch left for a rank. That rank runs a copy of another batch.
-    With the shrinking batch, the copy's gradient gets a weight of zero.
-
-    **Data that the script has already divided.** A script may give each rank its own share of the data, for
-    example by slicing the dataset. Each rank then gets all batches of its own loader, as under DDP. Such a
-    job must be one replica group.
-
-    * To find out whether the data is divided, the ranks of a group compare a few batches. All of them must
-      therefore call `prepare` together. The comparison draws up to 131,072 indices from the sampler, up to
-      three times. Pass `divided` to skip it.
-    * A loader that is prepared within an epoch is compared only at its first training batch. If its data is
-      divided and the script reads `len(loader)` before that, pass `divided=True`.
-    * The shares may have different lengths. An epoch lasts as long as the longest share, and the other ranks
-      add no gradient in its last steps.
-    * A resume restores the order of each rank's share. If the number of ranks has changed, ftkit warns, and
-      continues at the same fraction of the epoch.
-
-    Most scripts need none of the remaining rules.
-
-    **Epochs and order.**
-
-    * Outside of `manager.epochs`, ftkit calls the sampler's `set_epoch` itself, with the job's epoch. The
-      script's first call of `set_epoch` only sets the number of the first epoch, and its later calls have no
-      effect.
-    * A custom sampler or a stream may have no `set_epoch`. A joining replica then iterates over it once for
-      each epoch that it has missed, so that it reaches the same order as its peers.
-    * If a sampler draws from a global random generator, a joining replica takes that generator's state from a
-      peer.
-    * `next(iter(loader))` before the loop does not move the position in the data, but it joins the job. To
-      look at a batch inside the loop, or before the model is prepared, make that call under
-      `torch.no_grad()`.
-    * `len(loader)` usually counts this rank's batches. Under `torch.no_grad()`, it counts all batches if the
-      script has evaluated on that loader in this epoch. It also does so if training has begun, and the script
-      has never trained on that loader.
-
-    **Less common samplers.**
-
-    * A sampler may be endless. If it has a `__len__`, a joining replica replays only its indices, and loads
-      no old samples. Without a `__len__`, it is treated as a stream.
-    * If a subclass of `DistributedSampler` has its own `__iter__`, ftkit runs that method once for each
-      planned rank.
-    * Such a subclass may fix its sizes in its constructor, as many bucket samplers do. If you have created it
-      with `num_replicas=1`, ftkit cannot reproduce DDP's batches, and refuses it. If the sampler reads
-      `self.rank` in `__iter__`, pass `num_replicas=manager.planned_world_size, rank=0`.
-
-    **Less common loaders.**
-
-    * If you override the loader's `__iter__`, it must yield one batch for each batch of the sampler. Batches
-      arrive in order even with `in_order=False`.
-    * A wrapper that prefetches batches is treated as a stream. With several replicas, the
-      `DistributedSampler` inside it needs `num_replicas=1, rank=0`.
-    * A script that discards its first batch looks to ftkit like a prefetching wrapper that was not prepared,
-      which is an error. To avoid that error, use `manager.epochs` and a loader with a length. ftkit then only
-      warns about such a wrapper, until the data ends.
-    * A Python generator can be read only once, so the ranks cannot compare its batches in advance. They all
-      read it with the first rank's global random states. If their first batches have no sample in common, the
-      data counts as divided. With `divided=True`, each rank keeps its own random states.
-    * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position, so you may save
-      it in your own checkpoints. Leave other streams and samplers out of those. If you pass `generator=`,
-      that loader may shuffle differently than under DDP, because ftkit draws the workers' seed first.
-    * If a stream without `ftkit.Lanes` has changed since the checkpoint, a resume warns. If several replicas
-      had read the same first epoch from it, the change cannot be due to chance, so ftkit refuses the stream.
-
-    **Steps with several batches or updates.**
-
-    * With gradient accumulation or several loaders, the copied batch at the end of the data can share a step
-      with real batches. Its gradient then counts, as the padding of a `DistributedSampler` does under DDP.
-      With `ftkit.Lanes`, that happens only if the script draws the copy in advance, or together with another
-      loader's batch.
-    * If several optimizers take turns on one batch, as in a GAN, the copied batch counts in all updates but
-      the first. If a replica dies between two such updates, the survivors undo the iteration and repeat it.
+    A prepared loader yields this rank's batches from the job's position in the data, and yields those of a
+    failed step again. Under `torch.no_grad()`, every rank gets all batches, and no step begins. A loader that
+    is prepared within `manager.epochs` serves for that epoch only. See docs/data.md.
 
     Args:
         manager: the manager of this replica.
-        objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
-            batches. An argument that is None is returned unchanged. A single object is returned by itself,
-            and not in a tuple.
-        tensor_parallel: the number of consecutive ranks of a group that read the same batches.
-        divided: whether the script has already divided these loaders among the ranks of the group. By
-            default, ftkit finds that out by comparing the ranks' batches, and asks for this argument if it
-            cannot tell.
-        lengths: one number for each sample of the loader's dataset, such as its tokens. If the ranks have
-            several parts per step, those are then dealt so that all ranks have about equal work. That
-            changes no batch and no weight. Pass it on all ranks, and with only one loader.
+        objects: models, optimizers, schedulers, gradient scalers, metrics, and training loaders or other
+            iterables of batches. None is returned unchanged, and a single object is returned without a tuple.
+        tensor_parallel: the number of consecutive ranks of a replica that read the same batches.
+        divided: whether the script has already divided these loaders among the replica's ranks. By default,
+            ftkit compares the ranks' batches, and asks for this argument if it cannot tell.
+        lengths: the cost of each sample of the loader's dataset, such as its tokens. The parts of a step are
+            then dealt so that all ranks have about equal work. Pass it on all ranks, with only one loader.
         ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
 
     Raises:
@@ -274,7 +189,7 @@ def _check_sampler(manager: Manager, size: int, readers: int) -> None:
     shards = max((replica.num_shards for replica in passes_of(manager).replicas), default=1)
     if holds_shards(manager) and not (size == 1 and shards == readers):
         raise ConfigError(
-            f"the DistributedSampler has num_replicas={size}, but this replica group has "
+            f"the DistributedSampler has num_replicas={size}, but this replica has "
             f"{manager.settings.group_world_size} ranks; if several ranks read the same batches, pass their "
             "number as tensor_parallel, and otherwise omit num_replicas and rank"
         )

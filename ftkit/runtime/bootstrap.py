@@ -175,7 +175,7 @@ class Bootstrap:
         settings = self._settings
         if settings.master_addr is None or settings.master_port is None:
             raise ConfigError(
-                f"a replica group of {settings.group_world_size} ranks needs MASTER_ADDR and MASTER_PORT: "
+                f"a replica of {settings.group_world_size} ranks needs MASTER_ADDR and MASTER_PORT: "
                 "start it with torchrun, or with `ftkit launch --nproc-per-group`"
             )
         url = (

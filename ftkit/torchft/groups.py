@@ -126,7 +126,7 @@ class ProcessGroup(dist.ProcessGroup):
     def register(self, name: str) -> ProcessGroup:
         """Add this group to torch's registry, as functional collectives need, and return it.
 
-        All ranks of the replica group must call this method, after `init_process_group`.
+        All ranks of the replica must call this method, after `init_process_group`.
         """
         backend = f"ftkit_{name}".lower()
         dist.Backend.register_backend(backend, lambda *_: self, devices=["cpu", "cuda"])

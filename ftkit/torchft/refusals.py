@@ -11,7 +11,7 @@ from ftkit.errors import ConfigError
 
 T = TypeVar("T")
 
-MESH = "replicas are not a mesh dimension; shard over the ranks of a group, then call `ftkit.replicate`"
+MESH = "replicas are not a mesh dimension; shard over the ranks of a replica, then call `ftkit.replicate`"
 SWITCH = "call `ftkit.torchft.install()`, or pass --torchft to the launcher, and import from `torchft`"
 LIGHTHOUSE = f"there is no lighthouse: replicas find each other through etcd (FTKIT_ETCD); or {SWITCH}"
 _MEMBERSHIP = "ftkit has no such service; `ftkit.Membership` gives a process the quorum"

@@ -153,11 +153,11 @@ class Manager(replica.Manager):
             self._warn(_SPARE)
 
     def num_participants(self) -> int:
-        """Return how many replica groups contribute to the current step, or 0 before the first one."""
+        """Return how many replicas contribute to the current step, or 0 before the first one."""
         return super().num_participants() if self.quorum_id else 0
 
     def participating_rank(self) -> int | None:  # type: ignore[override]
-        """Return this replica group's rank in the current step, or None before the first one."""
+        """Return this replica's rank in the current step, or None before the first one."""
         return super().participating_rank() if self.quorum_id else None
 
 

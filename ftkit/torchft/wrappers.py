@@ -55,10 +55,10 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
 
 
 class DistributedSampler(TorchSampler[Any]):
-    """A torch sampler that gives each rank of each replica group a fixed share of the data.
+    """A torch sampler that gives each rank of each replica a fixed share of the data.
 
-    The shares are computed for the maximum number of groups. While a group is down, its samples are skipped.
-    `ftkit.DataLoader` gives such samples to the other groups instead.
+    The shares are computed for the maximum number of replicas. While a replica is down, its samples are
+    skipped. `ftkit.DataLoader` gives such samples to the other replicas instead.
     """
 
     def __init__(
@@ -75,10 +75,10 @@ class DistributedSampler(TorchSampler[Any]):
         rank = options.pop("rank", None) if group_rank is None else group_rank
         ranks = dist.get_world_size() if num_replicas is None else num_replicas
         if group is None:
-            raise ConfigError("DistributedSampler needs replica_rank, the number of this replica group")
+            raise ConfigError("DistributedSampler needs replica_rank, the number of this replica")
         logger.info(
-            "DistributedSampler skips the samples of a replica group while that group is down; "
-            "ftkit.DataLoader gives them to the other groups instead"
+            "DistributedSampler skips the samples of a replica while that replica is down; "
+            "ftkit.DataLoader gives them to the other replicas instead"
         )
         super().__init__(
             dataset,

@@ -47,7 +47,7 @@ _early: dict[FtkitCallback, Manager] = {}
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
-    """Make each group of processes that runs a `Trainer` one replica of a fault tolerant job.
+    """Make the processes that run one `Trainer` a replica of a fault tolerant job.
 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
     committed. The number of steps per epoch is fixed, and is computed for the planned number of ranks. One

@@ -47,7 +47,7 @@ def test_gradients_can_be_summed_in_another_dtype(world: World) -> None:
     [
         (ftkit.replicate, cases.by_fsdp1, "1 is wrapped in FullyShardedDataParallel"),
         (ftkit.replicate, cases.over_all_groups, "weight is spread over the ranks"),
-        (ftkit.Optimizer, cases.moments_over_all_groups, "several replica groups"),
+        (ftkit.Optimizer, cases.moments_over_all_groups, "several replicas"),
     ],
 )
 @pytest.mark.slow

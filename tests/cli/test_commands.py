@@ -75,7 +75,7 @@ def test_status_says_why_there_is_no_quorum(start: Start, put: Put, where: tuple
     put("tickets/t0", Ticket(replica_id="t0", incarnation="i", epoch=1))
     run = start("status", *where)
     assert run.wait() == 0
-    assert "1 of at least 3 replica groups are ready" in run.text
+    assert "1 of at least 3 replicas are ready" in run.text
 
 
 def test_status_lists_other_jobs_if_the_job_does_not_exist(start: Start, own_etcd: EtcdServer) -> None:
@@ -227,7 +227,7 @@ def test_the_last_group_that_trains_is_kept_until_another_one_does(
     assert forced.wait() == 0
 
     run = start("drain", "t0", *where)
-    run.says("waiting until another replica group trains")
+    run.says("waiting until another replica trains")
     assert etcd.get(f"/ftkit/{job}/control/drain/t0") is None
     put("control/drain/t1", Control(what="drain", replica_id="t1"))
     put("epoch", Quorum(id=2, members=tuple(QuorumMember(name, "i", Version(0, 4)) for name in ("t0", "t1"))))
@@ -246,7 +246,7 @@ def test_an_unknown_replica_is_refused_with_a_list_of_live_groups(
     put("members/t0", record("t0"))
     run = start("drain", "t9", *where)
     assert run.wait() == 1
-    assert "no live replica group t9; the live groups are: t0" in run.text
+    assert "no live replica t9; the live replicas are: t0" in run.text
     assert etcd.get(f"/ftkit/{job}/control/drain/t9") is None
 
 

@@ -38,7 +38,7 @@ def test_all_groups_run_and_their_lines_carry_their_names(start: Start, script: 
     for i in range(3):
         assert f"[trainer-{i}] hello --lr 0.1" in run.out
         assert f"[trainer-{i}] trouble" in run.out
-    verdict = r"(?m)^\[ftkit\] +\d\d:\d\d:\d\d 3 of 3 replica groups exited without ever joining job default$"
+    verdict = r"(?m)^\[ftkit\] +\d\d:\d\d:\d\d 3 of 3 replicas exited without ever joining job default$"
     assert re.search(verdict, "\n".join(run.err))
 
 
@@ -177,7 +177,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
     assert run.wait(60) == 0
     assert [line for line in run.out if "trained" in line] == ["[trainer-0] trained"]
     assert "the others have finished training" in run.text
-    assert any(line.endswith(" all 2 replica groups ended well") for line in run.err)
+    assert any(line.endswith(" all 2 replicas ended well") for line in run.err)
 
 
 @pytest.mark.slow
@@ -325,7 +325,7 @@ def test_sigterm_during_imports_is_not_a_failure(start: Start, script: Path) -> 
     run.says("[trainer-1] importing")
     run.signal(signal.SIGTERM)
     assert run.wait() == 0
-    assert "stopped by SIGTERM before any group had joined job default" in run.text
+    assert "stopped by SIGTERM before any replica had joined job default" in run.text
     assert "ended well" not in run.text
 
 
@@ -343,7 +343,7 @@ def test_launch_reports_an_etcd_outage_and_its_end(start: Start, script: Path, o
     assert re.search("trainer-0(, trainer-1)?: waiting for the script to join job default", run.text)
     run.signal(signal.SIGINT)
     assert run.wait() == 0
-    assert "stopped by SIGINT before any group had joined job default" in run.text
+    assert "stopped by SIGINT before any replica had joined job default" in run.text
     assert "ended well" not in run.text
 
 
@@ -441,7 +441,7 @@ def test_a_second_signal_skips_the_grace_period(start: Start, script: Path) -> N
     run = start("launch", "--groups", 1, "--grace", "600", *NO_ETCD, "--", write(script, STUBBORN))
     eventually(lambda: len(pids(run)) == 2, "all processes")
     run.signal(signal.SIGTERM)
-    run.says("groups have 600 s")
+    run.says("replicas have 600 s")
     run.signal(signal.SIGTERM)  # A wrapper may forward a signal twice.
     time.sleep(SAME_S)
     assert all(alive(pid) for pid in pids(run))
@@ -528,7 +528,7 @@ def test_modules_and_commands_can_be_launched(start: Start, tmp_path: Path) -> N
         (("--groups", "x", "--", "true"), "--groups"),
         (("--", "true"), "--groups"),
         (("--groups", "1", "train.py", "--", "true"), "comes before --"),
-        (("--groups", "2", "--alone", "--", "true"), "the groups would not train together"),
+        (("--groups", "2", "--alone", "--", "true"), "the replicas would not train together"),
     ],
 )
 @pytest.mark.slow

@@ -24,7 +24,7 @@ def stopped_after(*reports: Saved) -> StatusTracker:
     [
         ([], "no checkpoint, because checkpoint_dir (--checkpoint-dir) is not set"),
         ([Saved("a", 30), Saved("b", None)], "the checkpoint of step 30 is saved"),
-        ([Saved("a", None)], "no group here has saved it; a restart would find no checkpoint"),
+        ([Saved("a", None)], "no replica here has saved it; a restart would find no checkpoint"),
         (
             [Saved("a", 20), Saved("b", None, "disk full")],
             "could not be saved (disk full); a restart would find the checkpoint of step 20",

@@ -37,7 +37,7 @@ def test_an_example_gets_no_warning(start, tmp_path, name):
     assert code == 0, text
     assert false_alarms(text, has_faults=False) == [], text
     assert "does not use ftkit" not in text
-    assert "all 2 replica groups ended well" in text
+    assert "all 2 replicas ended well" in text
 
 
 def test_a_warning_is_noticed_and_only_a_fault_excuses_it(capfd, request):

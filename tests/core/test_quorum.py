@@ -41,7 +41,7 @@ def test_the_first_quorum_waits_for_min_replicas_and_then_for_the_gather_window(
     one = view("a", [ticket("a", 1)])
     assert "1 of at least 2" in reason(decide(one, policy, 0.0))
     two = view("ab", [ticket("a", 1), ticket("b", 1)], tickets_seen={"a": 0.0, "b": 5.0})
-    assert decide(two, policy, 5.5) == Wait(reason="gathering replica groups for 1 s", until=6.0)
+    assert decide(two, policy, 5.5) == Wait(reason="gathering replicas for 1 s", until=6.0)
     assert names(decide(two, policy, 6.0)) == "ab"
 
 

@@ -37,7 +37,7 @@ def test_lost_replicas_stay_in_the_table_until_they_return():
     assert lost(shown) == {"t1": "gone: SIGKILL", "t2": "gone: its lease has expired"}
     assert {row.host for row in shown.rows} == {"h"}
     assert (shown.state, shown.health) == ("training", "degraded")
-    assert shown.problem == "only 1 of 3 expected replica groups are training"
+    assert shown.problem == "only 1 of 3 expected replicas are training"
     for name in ("t1", "another"):
         scene.put(f"members/{name}", record(name))
     shown = regroup(scene, 9, "another", "t0", "t1")

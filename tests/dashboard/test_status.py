@@ -151,7 +151,7 @@ def test_a_missing_quorum_is_shown_with_the_proposers_reason() -> None:
     ticket = Ticket(replica_id="t0", incarnation="i", epoch=1)
     shown = describe(job([member(0)], tickets={"t0": ticket}))
     assert shown.state == "waiting"
-    assert "1 of at least 2 replica groups are ready" in shown.reason
+    assert "1 of at least 2 replicas are ready" in shown.reason
 
 
 def test_the_member_that_blocks_a_new_quorum_is_named() -> None:
@@ -202,7 +202,7 @@ def test_a_job_that_has_finished_says_so_and_at_which_step() -> None:
     end = Finished(version=Version(7, 90), by="t0")
     shown = describe(job([], QUORUM, departed=left, stats=stats, finished=end))
     assert (shown.state, shown.step) == ("empty", 90)
-    assert shown.reason == "training has finished at step 90; no replica group is running"
+    assert shown.reason == "training has finished at step 90; no replica is running"
 
 
 def test_a_new_incarnation_is_not_the_member_of_the_quorum() -> None:
@@ -261,7 +261,7 @@ def test_the_status_shows_each_address_without_its_token_and_a_missing_connectio
 
 
 def test_the_text_of_an_empty_job_says_so() -> None:
-    assert render(describe(JobView("j"))) == "job j: empty\n  no replica group has joined job j yet"
+    assert render(describe(JobView("j"))) == "job j: empty\n  no replica has joined job j yet"
 
 
 def test_durations_and_sizes_are_human_readable() -> None:

@@ -26,7 +26,7 @@ def test_the_timeline_starts_with_recent_quorums_and_live_groups() -> None:
     assert [(m.event, m.epoch) for m in moments] == [("epoch", 5), ("epoch", 6), ("epoch", 7), ("joined", 0)]
     assert moments[0].time == 1005.0
     assert [m.earlier for m in moments] == [True, True, True, False]
-    assert moments[2].text == "quorum 7: 1 replica group (t0), version 6-70"
+    assert moments[2].text == "quorum 7: 1 replica (t0), version 6-70"
 
 
 def test_a_quorum_and_its_copy_are_one_event() -> None:

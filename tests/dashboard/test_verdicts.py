@@ -62,7 +62,7 @@ NOT_HEALTHY = {
     "too few replicas": (
         {"config": JobConfig(expected_replicas=4)},
         "degraded",
-        "2 of 4 replica groups live",
+        "2 of 4 replicas live",
     ),
     "a state with NaN": (NAN, "non-finite", "its state is not finite"),
     "a full disk": (stats("t1", checkpoint_error="disk full"), "at-risk", "has failed on t1: disk full"),
@@ -81,7 +81,7 @@ ENDS = {
         {"finished": None},
         [ENDED, own(9, "ended", "b1", step=60)],
         "stopped",
-        "no replica group is running",
+        "no replica is running",
     ),
     "the script's own save": (
         gone("t0", "raised OSError"),
@@ -111,7 +111,7 @@ def look(keys, *, etcd_error="", space=None):
 def test_the_unbroken_jobs_get_the_good_verdicts():
     shown, status = look(TRAINING)
     assert (shown.health, status.state, status.reason) == ("healthy", "training", "")
-    assert "2 of 2 replica groups live" in render(status)
+    assert "2 of 2 replicas live" in render(status)
     assert msgspec.to_builtins(status)["expected_replicas"] == 2
     shown, status = look(FINISHED)
     assert shown.health == "finished"

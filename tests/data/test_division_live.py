@@ -90,7 +90,7 @@ def test_a_loader_that_one_rank_prepares_is_named_on_all_ranks(cluster, etcd_url
     ranks = job.start_ranks("trainer-0")
     job.wait(lambda: not any(rank.alive for rank in ranks), "the refusal")
     assert all(
-        "only the rank(s) [1] of this group have prepared" in rank.rows()[0]["error"] for rank in ranks
+        "only the rank(s) [1] of this replica have prepared" in rank.rows()[0]["error"] for rank in ranks
     )
 
 
@@ -117,7 +117,7 @@ def test_a_frameworks_data_may_be_divided_by_the_jobs_rank_but_not_by_the_groups
     ranks = [*job.start_ranks("trainer-0"), *job.start_ranks("trainer-1")]
     job.wait(lambda: not any(rank.alive for rank in ranks), "the refusal")
     log = "".join(rank.stderr() for rank in ranks)
-    assert "divides the loader 'group' (range) only among the ranks of one replica group" in log
+    assert "divides the loader 'group' (range) only among the ranks of one replica" in log
     assert "the loader 'job'" not in log
 
 

@@ -175,7 +175,7 @@ def test_start_quorum_obeys_its_timeout_and_shrink_only(etcd_url: str, job: str)
 
 
 def test_the_ranks_meet_at_a_store_that_already_runs() -> None:
-    """Rank 0 used to fail on the port, and a second start must not read the first one's address."""
+    """Rank 0 must not fail on the port, and a second start must not read the first one's address."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     given = {"master_addr": "127.0.0.1", "master_port": store.port, "group_world_size": 2}
     for _ in range(2):

@@ -283,7 +283,7 @@ def test_a_group_of_several_ranks_is_one_member(world: World):
     first, second = start_pair(world)
     assert len(world.member("a")["transports"]) == 2
     reasons = [s["value"]["reason"] for s in first.seen if s["kind"] == "Waiting"]
-    assert "waiting for rank 1 of this replica group" in reasons
+    assert "waiting for rank 1 of this replica" in reasons
     first.do("want", [0, 0], "")
     second.do("want", [0, 0], "")
     assert first.quorum() == second.quorum()

@@ -67,7 +67,7 @@ def test_a_new_keeper_answers_several_operators_at_once(world, capsys):
 def test_an_unknown_or_silent_replica_is_an_error_and_leaves_no_request(world, capsys):
     world.etcd.put(world.keys.member_of("silent"), b"{}")
     assert stack(world, "b") == 1
-    assert "the live groups are: silent" in capsys.readouterr().err
+    assert "the live replicas are: silent" in capsys.readouterr().err
     assert stack(world, "silent", "--timeout", "0.1") == 1
     assert "did not send its stacks" in capsys.readouterr().err
     assert not world.etcd.list(world.keys.control)[0]

@@ -92,7 +92,7 @@ def test_a_plan_can_be_printed_without_running_it() -> None:
     one, two = chaos("--plan", "--seed", 7), chaos("--plan", "--seed", 7)
     assert one.returncode == 0, one.stderr
     assert one.stdout == two.stdout
-    assert " group " in one.stdout
+    assert " replica " in one.stdout
     assert "kill-in-vote" in chaos("--kinds").stdout
 
 

@@ -73,7 +73,7 @@ def test_logs_that_were_copied_twice_or_rotated_count_once(verify):
     a, b = life("a", [FIRST], end=""), life("b", [FIRST], end="")
     code, report = verify({"a.jsonl": a[:3], "copy/a.jsonl": a, "b.log": b[3:], "b.log.1": b[:3]})
     assert code == 0, report
-    assert "5 steps, 2 replica groups, 2 processes" in report
+    assert "5 steps, 2 replicas, 2 processes" in report
 
 
 @pytest.mark.parametrize(

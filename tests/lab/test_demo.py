@@ -146,7 +146,7 @@ def test_a_group_of_two_ranks_with_a_sharded_model_is_frozen_once(demo: Demo, tm
 
 
 @pytest.mark.parametrize(
-    ("words", "reason"), [(("--groups", 1), "one group has to survive"), (("--seconds", 0), "above 0")]
+    ("words", "reason"), [(("--groups", 1), "one replica has to survive"), (("--seconds", 0), "above 0")]
 )
 @pytest.mark.slow
 def test_invalid_demo_arguments_are_rejected(demo: Demo, words: tuple[object, ...], reason: str) -> None:

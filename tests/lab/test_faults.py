@@ -52,7 +52,7 @@ def test_a_blink_is_shorter_than_the_lease_and_a_freeze_longer() -> None:
 def test_an_unknown_kind_is_refused_by_name() -> None:
     with pytest.raises(ConfigError, match="earthquake"):
         plan(0, kinds=("earthquake",))
-    with pytest.raises(ConfigError, match="two groups"):
+    with pytest.raises(ConfigError, match="two replicas"):
         plan(0, kinds=TAKES_TWO, groups=2)
     with pytest.raises(ConfigError, match="turmoil"):
         plan(0, turmoil=2.0)

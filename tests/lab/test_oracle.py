@@ -40,7 +40,7 @@ def test_a_job_that_lost_and_healed_a_member_passes_all_checks() -> None:
     verdict = judge(history_of(healthy()), strict=True, max_pause_s=2.0)
     assert verdict.ok, as_text(verdict)
     assert (verdict.steps, verdict.processes, verdict.replicas) == (4, 3, ("a", "b"))
-    assert as_text(verdict).endswith("no violation; 4 steps, 2 replica groups, 3 processes")
+    assert as_text(verdict).endswith("no violation; 4 steps, 2 replicas, 3 processes")
 
 
 def other_bits(files: Files) -> None:
@@ -229,7 +229,7 @@ def test_a_rank_error_is_explained_by_a_rank_of_its_group_that_stopped_logging()
     check = "survivors never end with an error"
     judgement = judge(history_of(files))
     assert check not in broken(judgement)
-    assert "1 ended with another rank of their group" in as_text(judgement)
+    assert "1 ended with another rank of their replica" in as_text(judgement)
     # The error is too early, in another group, or in the same rank.
     for other in ({"monotonic": 2.9}, {"replica": "c"}, {"rank": 0}):
         files["b.1.jsonl"] = [{**r, **other} for r in sibling]

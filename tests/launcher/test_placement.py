@@ -46,7 +46,7 @@ def test_consecutive_tasks_form_a_replica_group(environ, nodes, expected, monkey
 @pytest.mark.parametrize(
     ("environ", "nodes", "message"),
     [
-        (step(0, 4, "a[1-4]"), None, "pass --nnodes 4 if they form one replica group, or --nnodes 1"),
+        (step(0, 4, "a[1-4]"), None, "pass --nnodes 4 if they form one replica, or --nnodes 1"),
         (step(0, 3, "a[1-3]"), 2, "not a multiple of --nnodes 2"),
         ({"SLURM_JOB_ID": "77"}, 2, "srun --ntasks-per-node=1"),
         ({"FTKIT_REPLICA_INDEX": "one"}, None, "FTKIT_REPLICA_INDEX=one"),

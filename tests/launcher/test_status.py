@@ -100,10 +100,10 @@ def test_a_group_that_joins_after_the_first_quorum_is_reported() -> None:
 def test_a_long_wait_and_its_end_are_reported() -> None:
     status = begun("a", "b")
     for name in ("a", "b"):
-        status.receive(GroupWaits(name, "1 of at least 2 replica groups are ready"), 20.0)
+        status.receive(GroupWaits(name, "1 of at least 2 replicas are ready"), 20.0)
     assert not status.tick(20.1)
-    assert status.tick(20.0 + LATER) == ["a, b: 1 of at least 2 replica groups are ready"]
-    status.receive(GroupWaits("a", "0 of at least 2 replica groups are ready"), 25.0)
+    assert status.tick(20.0 + LATER) == ["a, b: 1 of at least 2 replicas are ready"]
+    status.receive(GroupWaits("a", "0 of at least 2 replicas are ready"), 25.0)
     assert not status.tick(25.0 + LATER), "only the numbers differ"
     assert status.receive(Trains("a", 50), 32.0) == ["a: training again at step 50, after 12 s"]
 
@@ -123,7 +123,7 @@ def test_a_pause_includes_the_wait_in_the_collective_that_failed(blocked_after: 
 def test_short_waits_are_not_reported() -> None:
     """Every membership change causes short waits."""
     status = begun("a")
-    status.receive(GroupWaits("a", "gathering replica groups for 0.1 s"), 20.0)
+    status.receive(GroupWaits("a", "gathering replicas for 0.1 s"), 20.0)
     assert not status.tick(20.2)
     assert not status.receive(Trains("a", 50), 20.3)
 
@@ -140,7 +140,7 @@ def test_during_an_etcd_outage_only_the_outage_is_reported() -> None:
 
 def test_the_final_message_says_how_far_training_got() -> None:
     status = StatusTracker("llm", ["a", "b"], 0.0)
-    assert status.at_end() == "before any group had joined job llm"
+    assert status.at_end() == "before any replica had joined job llm"
     status.receive(GroupWaits("a", "x"), 1.0)
     assert status.at_end() == "before any step was trained"
     status.receive(Trains("a", 3), 2.0)

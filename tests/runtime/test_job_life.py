@@ -63,7 +63,7 @@ def test_the_first_quorum_waits_for_the_expected_replicas_and_status_says_so(mak
             return manager.members(), manager.quorum_id
 
     early, policy = pool.submit(first_members, "a"), Settings.resolve({}).policy()
-    while "1 of 2 expected replica groups are ready" not in report(look(), policy, now=0, wall=0).reason:
+    while "1 of 2 expected replicas are ready" not in report(look(), policy, now=0, wall=0).reason:
         assert not early.done(), early.result()
         time.sleep(0.02)
     assert first_members("b") == early.result(WAIT_S) == (("a", "b"), 1)

@@ -89,7 +89,7 @@ function stateCell(row) {
 }
 
 function members() {
-  if (!board.rows.length) return h("p", {className: "muted"}, "No replica group is running.");
+  if (!board.rows.length) return h("p", {className: "muted"}, "No replica is running.");
   // The members of a quorum share one step rate. Only the steps of local training have a rate per member.
   const inner = board.local ? [["inner steps", "num"], ["inner/s", "num"]] : [];
   const head = [["replica"], ["state"], [unit(), "num"], ...inner, [`time per ${unit()}`],

@@ -34,8 +34,8 @@ _UNDECIDED = (
 )
 _NEEDS_ONE_GROUP = (
     "the script has already divided {loader} among the ranks ({evidence}), but a job with several replicas "
-    "needs ftkit to divide the data. Give each rank all data, as if it were rank 0 of 1, or run one replica "
-    f"group. If the ranks differ only by chance, pass divided=False to ftkit.prepare ({_PAGE})"
+    "needs ftkit to divide the data. Give each rank all data, as if it were rank 0 of 1, or run a single "
+    f"replica. If the ranks differ only by chance, pass divided=False to ftkit.prepare ({_PAGE})"
 )
 _WRONG_LENGTH = (
     "the script has already divided {loader} among the ranks ({evidence}), but that was unknown when "
@@ -43,18 +43,18 @@ _WRONG_LENGTH = (
 )
 _NEEDS_ALL = (
     "the script has already divided its {dataset} among the ranks ({evidence}), and ftkit.DataLoader would "
-    "divide it again. Give each rank all data, or run one replica group and pass torch's DataLoader to "
+    "divide it again. Give each rank all data, or run one replica and pass torch's DataLoader to "
     "ftkit.prepare. If the ranks differ only by chance, pass group_rank and group_world_size to "
     f"ftkit.DataLoader ({_PAGE})"
 )
 _BY_GROUP = (
-    "the script divides {loader} only among the ranks of one replica group, so all replicas would train on "
-    "the same samples. torch.distributed covers only this group. Give the loader torch's DistributedSampler "
-    f"over all data, or give a stream to ftkit.Lanes ({_PAGE})"
+    "the script divides {loader} only among the ranks of one replica, so all replicas would train on "
+    "the same samples. torch.distributed covers only this replica. Give the loader torch's "
+    f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE})"
 )
 _REPEATED = (
     "all replicas have read the same first batch from %s, which ftkit does not divide, so they seem to TRAIN "
-    "ON THE SAME SAMPLES. torch.distributed covers only one replica group. Give the loader torch's "
+    "ON THE SAME SAMPLES. torch.distributed covers only one replica. Give the loader torch's "
     f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE}). If the data is meant to "
     "be equal, digest_every=0 lets the job run without comparing its replicas"
 )

@@ -27,7 +27,7 @@ from ftkit.runtime.feature import Poll
 logger = logging.getLogger(__name__)
 
 _SAME_SAMPLES = (
-    "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
+    "the ranks of this replica have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
     "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False if that is "
     "meant (docs/sharding.md#several-ranks-and-an-unsharded-model)"
 )

@@ -37,8 +37,8 @@ _ORDER = (
 )
 _PLACE = "the samples are assigned to the replicas that are alive in each step; remove this argument"
 _SIZED_EARLY = (
-    "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
-    "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
+    "len(loader) was read before it was known whether the ranks of this replica hold copies of the model, "
+    "and was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
 )
 _ENDLESS = (
     "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
@@ -155,7 +155,7 @@ class DataLoader:
     replicas then repeat the step with the same samples. If a replica leaves out a batch three times in a row,
     the batch is skipped permanently. A batch is also skipped if the script calls `skip()`, or if the dataset
     raises an exception for it. `num_skipped` counts the skipped samples. If one rank leaves out a batch, all
-    ranks of its replica group must do so.
+    ranks of its replica must do so.
 
     If a sample cannot be loaded, its exception ends a `for` loop, but a script that calls `next()` can catch
     it. To leave out a batch with a non-finite loss, check the loss before `backward()`. A replica that fails
@@ -195,9 +195,9 @@ class DataLoader:
         timeout: seconds to wait for a worker; 0 means no limit.
         worker_init_fn: called with the worker's number when it starts.
         multiprocessing_context: how workers are started, as in torch.
-        group_rank: this rank's index among the ranks that split the batch of a replica group.
-        group_world_size: how many ranks of a replica group split its batch. By default, ranks that hold
-            copies of the model get their own samples, and ranks that shard it get the same samples.
+        group_rank: this rank's index among the ranks that split the batch of a replica.
+        group_world_size: how many ranks of a replica split its batch. By default, ranks that hold copies of
+            the model get their own samples, and ranks that shard it get the same samples.
         mesh: replaces `group_rank` and `group_world_size`: the mesh whose ranks split the batch, such as
             `mesh["dp"]`. Ranks in other dimensions, such as tensor parallelism, read the same samples.
         name: distinguishes the loaders of one job.
@@ -480,7 +480,7 @@ class DataLoader:
         number of samples that this replica takes in the step.
 
         With one batch per step, the factor is 1.0. The exception is the last batch of the data, which the
-        ranks of a group may split unevenly.
+        ranks of a replica may split unevenly.
         """
         return self._loss_scale
 

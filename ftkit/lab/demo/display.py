@@ -131,7 +131,7 @@ class LiveDisplay(Display):
         """Redraw the table and the latest events."""
         colours = {"training": "green", "frozen": "magenta", "killed, restarting": "red", "left": "dim"}
         table = Table(title="ftkit demo", title_justify="left", expand=False)
-        for name in ("replica group", "state", "pid"):
+        for name in ("replica", "state", "pid"):
             table.add_column(name, min_width=10)
         for name in ("quorum", "step", "loss", "steps/s"):
             table.add_column(name, justify="right", min_width=7)

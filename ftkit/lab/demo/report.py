@@ -248,9 +248,9 @@ def _recovery(r: Recovery) -> list[str]:
 
 
 def _resume(r: Resume) -> list[str]:
-    head = f"SIGKILL: all groups were killed after step {r.last_step}, and etcd was emptied; ms since then:"
+    head = f"SIGKILL: all replicas were killed after step {r.last_step}, and etcd was emptied; ms since then:"
     rows = [
-        (f"a restarted group has loaded the checkpoint of step {r.checkpoint_step}", r.loaded_ms),
+        (f"a restarted replica has loaded the checkpoint of step {r.checkpoint_step}", r.loaded_ms),
         (f"step {r.first_step} is committed", r.first_commit_ms),
     ]
     return [head, *_rows(rows)]

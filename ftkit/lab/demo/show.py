@@ -93,7 +93,7 @@ class ShownJob(LocalJob):
             self.trouble = self.trouble or f"no checkpoint was written within {PATIENCE_S:g} s"
             return
         self.all_killed_at = time.monotonic()
-        self._display.note("killing all groups and deleting etcd's data", self.all_killed_at)
+        self._display.note("killing all replicas and deleting etcd's data", self.all_killed_at)
         for victim in [self.victim(name) for name in self.names]:
             victim.strike("lose-machine", may_be_dead=True)
         self.etcd.wipe()
@@ -120,4 +120,6 @@ class ShownJob(LocalJob):
             self.wait(lambda: time.monotonic() >= until, 2 * seconds)
             needed = MIN_ROUNDS if self.history.trains_locally else MIN_STEPS
             self.wait(lambda: len(self.history.lineage()) >= needed, PATIENCE_S)
-            self._display.note(self.trouble or "demo finished: asking all groups to leave", time.monotonic())
+            self._display.note(
+                self.trouble or "demo finished: asking all replicas to leave", time.monotonic()
+            )

@@ -129,7 +129,7 @@ TABLE: dict[str, FaultKind] = {
     # -- partitions, between network namespaces: packets are silently dropped --
     "part-machine": _part("a host reaches neither peers nor etcd for longer than the lease TTL", LONG),
     "part-data": _part("a host reaches etcd but not its peers for less than the lease TTL", SHORT),
-    "part-halves": _all("half of the groups reach etcd and each other, the rest only each other", LONG),
+    "part-halves": _all("half of the replicas reach etcd and each other, the rest only each other", LONG),
     # -- etcd --
     "etcd-kill": _all("SIGKILL to all etcd servers, then a restart with their data", OUTAGE),
     "etcd-restart": _all("SIGTERM to all etcd servers, then a restart with their data", OUTAGE),

@@ -43,7 +43,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     def __str__(self) -> str:
-        whom = "" if self.victim < 0 else f" group {self.victim}"
+        whom = "" if self.victim < 0 else f" replica {self.victim}"
         lasting = f" for {self.lasting:.1f} s" if self.lasting else ""
         return f"{self.kind}{whom}{lasting}"
 
@@ -76,7 +76,7 @@ def plan(
         kinds = [k for k in kinds if k not in TAKES_TWO]
         if not kinds:
             raise ConfigError(
-                f"the faults {', '.join(TAKES_TWO)} each kill two groups of the job; use --groups 3"
+                f"the faults {', '.join(TAKES_TWO)} each kill two replicas of the job; use --groups 3"
             )
     rng = random.Random(seed)
     faults: list[Fault] = []

@@ -84,5 +84,5 @@ def as_text(judgement: Judgement) -> str:
         end = f"{judgement.num_violations} violations"
     else:
         end = "no violation" if judgement.ok else "no violation, but some checks had no data (--strict)"
-    who = f"{len(judgement.replicas)} replica groups, {judgement.processes} processes"
+    who = f"{len(judgement.replicas)} replicas, {judgement.processes} processes"
     return "\n".join([*lines, f"{end}; {judgement.steps} steps, {who}"])

@@ -40,7 +40,7 @@ def survivors_stay(history: History) -> Outcome:
         elif life in killed:
             count["ended by an injected fault"] += 1
         elif any(_takes_along(other, life, killed.get(other), history.one_clock) for other in history.lives):
-            count["ended with another rank of their group"] += 1
+            count["ended with another rank of their replica"] += 1
         elif end is not None:
             check.complain(end, f"{life.name} ended with {end.error}")
         elif history.over:

@@ -320,7 +320,7 @@ class Checkpointer(Feature):
             if self._rank.lacks_members and self._quorums.departure.agree_or_end([self._met_unsaved])[0]:
                 self._tried = self._rank.version
                 self.save(Reason.WAITING)
-                self._quorums.fail(Aborted("fewer than min_replicas replica groups are left"))
+                self._quorums.fail(Aborted("fewer than min_replicas replicas are left"))
                 return True
         return False
 
@@ -468,7 +468,7 @@ class Checkpointer(Feature):
             except GroupError as error:
                 if reason is Reason.REQUESTED:
                     raise FtkitError(
-                        "save_checkpoint() failed, because another rank of this replica group has exited or "
+                        "save_checkpoint() failed, because another rank of this replica has exited or "
                         "did not call it. Call it on all ranks, without checking is_checkpoint_writer()"
                     ) from error
                 logger.warning(

@@ -428,5 +428,5 @@ class Resumer:
             failure = error
         number, failed = connections.agree([number, failure is not None])
         if failed:
-            raise failure or GroupError("another rank of this group could not reach the other replicas")
+            raise failure or GroupError("another rank of this replica could not reach the other replicas")
         return number

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 _ONE_REPLICA = (
     "torch.distributed.%s at %s:%d cannot reach the other replicas, because torch.distributed covers only "
-    "this replica group. Use %s. If the call is meant for one replica, pass it a group from dist.new_group() "
+    "this replica. Use %s. If the call is meant for one replica, pass it a group from dist.new_group() "
     "(docs/porting.md#calls-that-cover-one-replica)"
 )
 _WHOLE_UPDATE = "an optimizer that updates all parameters on each rank, such as torch.optim.Muon"

@@ -39,13 +39,13 @@ logger = logging.getLogger(__name__)
 _LIBRARIES = ("webdataset", "datasets", "torchdata", "timm", "open_clip", "sentence_transformers")
 
 _WARNING = (
-    "these objects take this replica group for the whole job: %s. torch.distributed covers only this group, "
+    "these objects take this replica for the whole job: %s. torch.distributed covers only this replica, "
     "so all replicas read the same data, or a loss gets no negatives from the other replicas. If you train "
     "with these objects, see 'Data and loss libraries' in docs/porting.md"
 )
 
 _LEFTOVER = (
-    "the training loader has a DistributedSampler for %d rank(s), which covers only this replica group, so "
+    "the training loader has a DistributedSampler for %d rank(s), which covers only this replica, so "
     "all replicas train on the same samples. Pass the loader to ftkit.prepare (docs/first-script.md)"
 )
 
@@ -215,7 +215,7 @@ def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start:
         elif is_start:
             raise ConfigError(
                 "all replicas have the same archives, and WebDataset's split_by_node divides them only "
-                "within one replica group, so all replicas would train on the same samples. Give the "
+                "within one replica, so all replicas would train on the same samples. Give the "
                 "loader ftkit.Lanes(dataset) instead of the dataset (docs/data.md)"
             )
 

@@ -16,7 +16,7 @@ from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.digest import checksum
 
 _APART = (
-    "the %d ranks of this replica group hold unsharded models of the same shape with different weights. "
+    "the %d ranks of this replica hold unsharded models of the same shape with different weights. "
     "Unless the script divides the model among them by hand, EACH RANK TRAINS ITS OWN MODEL. Pass "
     "replicated_ranks=True to the Manager to train one model as DDP does, or replicated_ranks=False if the "
     "ranks are meant to differ (docs/sharding.md#several-ranks-and-an-unsharded-model)"

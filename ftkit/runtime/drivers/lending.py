@@ -187,7 +187,7 @@ class Lending(Feature):
         into = examples if isinstance(self._healer.transport, HTTPTransport) else examples.state
         source = self._step.quorums.offers[quorum_id].records[lender]
         lent: Any = {}
-        why = "another rank of this group has not received it"
+        why = "another rank of this replica has not received it"
         is_final = False
         try:
             with peers.awaiting():

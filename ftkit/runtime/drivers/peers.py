@@ -259,7 +259,7 @@ class Peers(Feature):
     def leave_within(self, seconds: float) -> None:
         """Make this replica leave the job after `seconds` seconds."""
         self._step.stays_until = time.monotonic() + seconds
-        self._step.signalled = self._step.signalled or "another rank of the group leaves"
+        self._step.signalled = self._step.signalled or "another rank of the replica leaves"
 
     def stop(self, *, finished: bool) -> None:
         """Stop waiting for peers, because this replica has stopped training. Any thread may call this."""
@@ -301,8 +301,8 @@ class Peers(Feature):
             self._warns_after_s = 2 * waited_s
             logger.warning(
                 "this rank has waited %.0f s to average gradients with the other ranks of %s. Unless they "
-                "are just busy, one of them has skipped a batch alone, and the group is stuck; all ranks of "
-                "a group must skip the same batches",
+                "are just busy, one of them has skipped a batch alone, and the replica is stuck; all ranks "
+                "of a replica must skip the same batches",
                 waited_s,
                 self.name,
             )
@@ -372,7 +372,7 @@ class Peers(Feature):
         except GroupError as error:
             failure = error
         if self.in_group([failure is not None])[0]:
-            failure = failure or GroupError("another rank of this group could not reach the other replicas")
+            failure = failure or GroupError("another rank of this replica could not reach the other replicas")
             self._step.fail(failure)
             raise failure
         return greatest

@@ -128,7 +128,7 @@ class Comparer:
             self._connections.agree([1])
             raise
         if self._connections.agree([0])[0]:
-            raise GroupError("another rank of the group could not compare the states")
+            raise GroupError("another rank of the replica could not compare the states")
         return result
 
     def _repair_copies(self, rank: Rank) -> None:

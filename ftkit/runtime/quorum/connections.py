@@ -279,7 +279,7 @@ class Connections:
         The sum is taken modulo `WRAP`. A sum of 0 is returned as 1. All ranks of all replica groups must call
         this method.
         """
-        assert self.shard_table is not None, "only groups that shard differently call this"
+        assert self.shard_table is not None, "only replicas that shard differently call this"
         plane = self.shard_table.plane
         numbers = gather_integers(self.votes, number)
         return sum(numbers[place] for place in plane.groups[plane.group]) % WRAP or 1

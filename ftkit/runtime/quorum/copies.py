@@ -41,7 +41,7 @@ _TOGETHER = (
     "read it, such as one for validation"
 )
 _OTHER_SHAPES = (
-    "the ranks of this group must hold copies of one model (replicated_ranks), but their parameters have "
+    "the ranks of this replica must hold copies of one model (replicated_ranks), but their parameters have "
     "different shapes. Prepare the same models on all ranks, and put a model that only some ranks have, such "
     "as an EMA, into Manager(state=...)"
 )
@@ -104,9 +104,7 @@ class Copies:
         self._is_final, self._connections.copies = True, self.number
         if self.number > 1:
             self._state.declare_copies()
-            text = (
-                "the %d ranks of this replica group hold copies of the model, and each takes its own samples"
-            )
+            text = "the %d ranks of this replica hold copies of the model, and each takes its own samples"
             logger.debug(text, self.number)
 
     def gather(self, payload: bytes) -> list[bytes]:
@@ -125,7 +123,7 @@ class Copies:
             ) from None
         if any(parts) and not all(parts):
             ranks = [rank for rank, part in enumerate(parts) if part]
-            raise ConfigError(f"only the rank(s) {ranks} of this group have prepared a loader. {_TOGETHER}")
+            raise ConfigError(f"only the rank(s) {ranks} of this replica have prepared a loader. {_TOGETHER}")
         return parts
 
     def _find_own_objects(self) -> None:

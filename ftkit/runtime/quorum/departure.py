@@ -112,7 +112,7 @@ class Departure:
             self._rank.leave(mailbox.leave, time.monotonic())
             self.leave_job()
         mailbox.check()
-        raise StepFailed(f"a rank of this group has stopped: {error}") from error
+        raise StepFailed(f"a rank of this replica has stopped: {error}") from error
 
     def agree_or_end(self, numbers: list[int]) -> list[int]:
         """Return the elementwise maximum over the group's ranks, or stop this rank if another has exited."""
@@ -133,7 +133,7 @@ class Departure:
         fault = GiveUpReason(*self.agree_or_end([rank.fault]))
         if fault is GiveUpReason.NONE:
             return
-        rank.give_up(fault, f"another rank of the group has given up: {rank.failed}")
+        rank.give_up(fault, f"another rank of the replica has given up: {rank.failed}")
         rank.give_step_up()
         if in_step:
             return

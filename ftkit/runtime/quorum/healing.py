@@ -110,7 +110,7 @@ class Healer:
         An error ends the whole group, so a partly overwritten state is never used (I5).
         """
         group = self._connections.group_votes
-        assert group is not None, "the group has several ranks"
+        assert group is not None, "the replica has several ranks"
         copy_between_ranks(self._state, group.all_gather, lambda own: self.pass_on(source, own, into=own))
 
     def pass_on(
@@ -118,7 +118,7 @@ class Healer:
     ) -> object:
         """Return the `state` of this group's rank `source`, which the other ranks receive into `into`."""
         group = self._connections.group_votes
-        assert group is not None, "the group has several ranks"
+        assert group is not None, "the replica has several ranks"
         try:
             if self._group_rank == source:
                 self.transport.publish(_IN_GROUP, state)
@@ -127,7 +127,7 @@ class Healer:
                 state = self._fetch([address], _IN_GROUP, into, progress)
             group.highest([0], timeout_s=self._timeout_s)
         except (GroupError, TransportError) as error:
-            raise StepFailed(f"the ranks of this group could not copy one rank's state: {error}") from error
+            raise StepFailed(f"the ranks of this replica could not copy one rank's state: {error}") from error
         finally:
             self.end()
         return state
@@ -233,7 +233,7 @@ class Healer:
             numbers = [int(failure is not None), is_rebuild]
             failed, is_rebuild = self._connections.agree(numbers, timeout_s=self._group_timeout_s)
             if failed and failure is None:
-                return None, GroupError("another rank of the group has not received its state")
+                return None, GroupError("another rank of the replica has not received its state")
         if failure is None and forwarding:
             self._await_downloads()
         if failure is not None or not heals:
@@ -387,8 +387,8 @@ class Healer:
                 shards, name, into, deadline_s=self._timeout_s, progress=report.update, reuse=True
             )
         raise ConfigError(
-            "this transport cannot receive the state of a group with another sharding layout; use the "
-            "default HTTP transport, or shard all replica groups in the same way"
+            "this transport cannot receive the state of a replica with another sharding layout; use the "
+            "default HTTP transport, or shard all replicas in the same way"
         )
 
     def _fetch(

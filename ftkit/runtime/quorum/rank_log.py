@@ -82,7 +82,7 @@ class RankLog:
         shared = sum(source.bytes_received for source in download.sources if source.address in own.transports)
         ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_group": shared}
         self.record("healed", bytes=num, **ways, seconds=seconds)
-        names = "its own group" if shared else ", ".join(plan.sources)
+        names = "its own replica" if shared else ", ".join(plan.sources)
         names += " over the process group" if over_group else ""
         present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
         text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"

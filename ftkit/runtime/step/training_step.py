@@ -249,7 +249,7 @@ class TrainingStep:
         if self.rank.keeps_peers_waiting:
             self.end_deferral()
         elif self.rank.lacks_members:
-            self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
+            self.quorums.fail(GroupError("fewer than min_replicas replicas are left"))
         self.advance()
 
     def advance(self) -> None:
