@@ -1,6 +1,6 @@
 """Check the architecture's layers against the source: a module imports only from lower layers.
 
-This file defines the layer of each package (ARCHITECTURE.md groups them in tiers). A failing test names the
+This file defines the layer of each package (ARCHITECTURE.md shows five coarse ones). A failing test names the
 file, the line and the import.
 """
 
