@@ -4,77 +4,48 @@ The README is the front page. The build fails on a broken link or a page that is
 """
 
 import re
-import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
-sys.path.append(str(Path(__file__).resolve().parents[1]))  # A page shows a docstring from `scripts`.
-
 MENU = """
 ```{toctree}
-:caption: Tutorial
+:caption: Start
 :hidden:
-docs/first-script
+docs/tutorial
+docs/concepts
+docs/porting
 ```
 ```{toctree}
-:caption: Scripts
+:caption: Train
 :hidden:
-docs/porting
-docs/programs
 docs/planned-batch
 docs/data
 docs/checkpoints
-docs/loops
-docs/changing-models
-docs/sharding
-docs/local-training
-docs/own-algorithm
-```
-```{toctree}
-:caption: Frameworks
-:hidden:
-docs/lightning
-docs/transformers
-docs/ray
-docs/torchft
-```
-```{toctree}
-:caption: Running jobs
-:hidden:
-docs/operations
-docs/sweeps
-docs/torchrun
-docs/schedulers
-docs/one-group
-docs/preemptible
-docs/network
+docs/frameworks
 docs/gpus
+```
+```{toctree}
+:caption: Run
+:hidden:
+docs/launching
+docs/faults
 docs/monitoring
-docs/troubleshooting
-docs/chaos
-docs/transport
 ```
 ```{toctree}
-:caption: Concepts
+:caption: Other ways
 :hidden:
-docs/concepts
-docs/joining
-docs/benchmarks
-docs/glossary
+docs/without-a-plan
+docs/toolkit
 ```
 ```{toctree}
-:caption: Reference
+:caption: Look up
 :hidden:
-docs/settings
-docs/cli
-docs/options
-docs/errors
-docs/details
+docs/reference
 docs/api
-docs/upgrading
+docs/limits
+docs/benchmarks
 SECURITY
 CHANGELOG
 ```
