@@ -100,8 +100,11 @@ share: $(STAMP)
 	@$(BIN)/python -m pytest -p tests.share --share-seed=$(SAMPLE) -m '' -n 3 --dist worksteal --durations 10 \
 		--results=build/results/share.jsonl $(ARGS)
 
-nightly release: $(STAMP)
-	@$(BIN)/python scripts/tiers.py $@ $(ARGS)
+nightly: $(STAMP)
+	@$(BIN)/python scripts/tiers.py nightly $(ARGS)
+
+release: $(STAMP)
+	@$(BIN)/python scripts/tiers.py release $(ARGS)
 
 gpu:
 	@$(if $(wildcard $(STAMP)),$(BIN)/python,$(PYTHON)) -m tests.gpu.run $(ARGS)

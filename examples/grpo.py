@@ -3,7 +3,7 @@
 ftkit launch --groups 2 -- examples/grpo.py
 
 The task is to answer a digit with the next digit. Each round samples answers from the policy, and then
-makes several updates on them. docs/loops.md explains the loop. No replica can take over another one's
+makes several updates on them. docs/planned-batch.md explains the loop. No replica can take over another one's
 data, which comes from the policy and not from a loader, so the script lets its batch shrink.
 
 If a round is too long to repeat, use `manager.epochs(ROUNDS)` around `manager.steps((number + 1) * UPDATES)`.

@@ -103,7 +103,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--step-time", type=float, default=0.0, metavar="S", help="minimum seconds per step")
     args = parser.parse_args(argv)
     if args.shard and args.checkpoint:
-        parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
+        parser.error("--checkpoint writes whole models; use FTKIT_CHECKPOINT_DIR to save shards")
     if args.fp16 and (args.shard or args.sync_every or args.checkpoint or args.float64):
         parser.error("--fp16 cannot be combined with --shard, --sync-every, --checkpoint or --float64")
     if is_planned(args) and (args.sync_every or args.checkpoint):

@@ -98,7 +98,7 @@ class Manager:
         config: the values that define this experiment, as a mapping, a dataclass, an `argparse.Namespace` or
             Hydra's configuration. ftkit refuses to resume from a checkpoint that was written with other
             values, or with other options of the optimizers. Without `config`, ftkit compares the command line
-            instead. See docs/sweeps.md.
+            instead. See docs/checkpoints.md.
         config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
         min_replicas: the minimum number of replicas for a step.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
@@ -176,34 +176,22 @@ class Manager:
 
         Use it in place of `range(number)`. `number` is the job's total, so a second loop continues the count.
         If the script has loaded a checkpoint of its own, pass the epoch at which to continue as `start`.
-        docs/loops.md has a table of what a failed step undoes and repeats in each form of loop.
+        docs/planned-batch.md says what a failed step undoes.
 
-        **The code before the data loop** also runs on a replica that joins or resumes in the middle of an
-        epoch. The state that this replica has received already contains the effects of that code, so ftkit
-        keeps them from applying twice:
-
-        * It ignores `add_param_group` there, and undoes other changes to the state. For that it copies the
-          state to host memory, and the peers may have to wait for the copy.
-        * It copies at most 2 GiB. If the code changes one of the largest tensors of a larger state, ftkit can
-          only warn.
-        * It does not undo changes that follow a `next(iter(loader))` in that code.
+        A replica that joins or resumes in the middle of an epoch also runs the code before the data loop.
+        ftkit undoes its changes to the state, except those that follow a `next(iter(loader))`. For that it
+        copies up to 2 GiB to host memory, and the peers may have to wait for the copy.
 
         That code may draw random numbers, such as a recommender's negative samples. A resumed job draws the
         same ones as an uninterrupted job. A replica that joins draws the same ones as its peers if all have
         the same seed, and otherwise new ones.
 
-        **The code after the data loop** takes effect once per epoch, also across restarts and resumes. After
-        a resume at the end of an epoch, the data loop first runs for one uncommitted batch, so that variables
-        such as `loss` exist. If the script has left the data loop with `break`, a checkpoint from the code
-        after it resumes inside the data loop.
+        The code after the data loop takes effect once per epoch. If the script has left the data loop with
+        `break`, a checkpoint from the code after it resumes inside the data loop.
 
-        **Schedulers.** If absent replicas shrink the batch, an epoch still ends after `len(loader)` steps,
-        so a schedule stays right. A loader without a length, such as one over `ftkit.Lanes`, takes more steps
-        instead. ftkit then warns, and stops only the prepared schedulers with `total_steps` at their end.
-
-        **Leaving the loop early.** A joining replica may break out of this loop, or out of `steps`, in an
-        iteration that was not committed, while its peers train on. ftkit then makes it fail as soon as it
-        runs or saves a model, asks for the writer, or exits. Its launcher restarts it.
+        A joining replica may break out of this loop, or out of `steps`, in an iteration that was not
+        committed, while its peers train on. ftkit then makes it fail as soon as it runs or saves a model,
+        asks for the writer, or exits. Its launcher restarts it.
         """
         if start > self._loops.script.epoch:
             self._loops.move_to({"epoch": start})
@@ -215,7 +203,7 @@ class Manager:
         """Join the job, and yield the number of each step until `number` steps are committed.
 
         Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the same number is
-        yielded again; docs/loops.md has a table of what is undone. `start` is the first step of a new job,
+        yielded again; docs/planned-batch.md says what is undone. `start` is the first step of a new job,
         for a script that has loaded a checkpoint of its own. A body that makes several steps is refused,
         unless `count="updates"` says that `number` counts them all.
 
@@ -268,8 +256,7 @@ class Manager:
         no effect. It raises the same errors as `start_step`. The replica does not rehearse, so the script may
         compute its position from the state.
 
-        A rehearsal is a trial step that a joining replica runs alone, on a copy of a peer's state, before it
-        joins (docs/joining.md). A replica does not rehearse in these cases:
+        A replica does not rehearse (docs/faults.md#joining) in these cases:
 
         * The script enters the job through this method, `start_step` or `average_metrics`. It may keep the
           step number that it reads then, which would be outdated after a rehearsal. To rehearse, enter the
@@ -803,10 +790,8 @@ class Manager:
         If the rest of the epoch then changes a scheduler or a dict in `state`, or if the script has left the
         data loop with `break`, ftkit writes the checkpoint again when the epoch has ended.
 
-        **Saving at an exit.** ftkit also writes a checkpoint when the script exits through `sys.exit` with
-        the code 0, 75 or 143. Another code means a failure, so ftkit does not save. However, ftkit can see
-        the code only in some places, such as inside `with manager:` or a `Trainer`. Elsewhere it saves after
-        any `sys.exit`. It then keeps all older checkpoints, and warns when the job resumes from the new one.
+        **Saving at an exit.** ftkit also writes a checkpoint after `sys.exit` with the code 0, 75 or 143.
+        Outside of `with manager:` or a `Trainer`, it may not see the code, and saves after any `sys.exit`.
 
         **The directory.** A job deletes only its own earlier checkpoints, and those of the runs from which it
         has resumed. After a kill, the next start may watch the directory for five seconds, to confirm that no
@@ -901,11 +886,10 @@ class Manager:
         replica that was started by hand also ignores it if its script has loaded a checkpoint of the final
         step.
 
-        **Failures after the loop.** If the writer fails after its loop, for example while it saves the model,
-        its restart runs that code again with the final state. Under `ftkit launch` and `ftkit run`, up to two
-        peers therefore wait in this method until the writer has called it too. If neither a peer nor a
-        checkpoint has the final state, the restart raises `FailedAfterTraining`. For that, ftkit must know
-        that the loop had ended. In a job with a single replica, it knows that only in these cases:
+        **Failures after the loop.** If the writer fails after its loop, its restart runs that code again with
+        the final state. Under ftkit's launchers, up to two peers therefore wait in this method until the
+        writer has called it too. In a job with a single replica, ftkit knows that the loop had ended only in
+        these cases:
 
         * A loop over `epochs`, `steps` or an `ftkit.DataLoader` has run to its end.
         * The script has left `epochs` or `steps` with `break`, and has then called `is_checkpoint_writer()`.

@@ -3,7 +3,7 @@
 python scripts/loss_curve.py --trace p3-trace.csv --plot loss.svg
 
 Each seed trains four times with dropout, from the same weights and on the same order of samples. ftkit's
-loop is that of the README's stage 2:
+loop is that of the README:
 
   ddp          torch's DDP with all replicas, and without faults
   undisturbed  ftkit with `planned_batch`, and without faults

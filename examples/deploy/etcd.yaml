@@ -1,5 +1,5 @@
 # An etcd of three servers for job.yaml and jobset.yaml. Schedule it on nodes that are not preemptible.
-# It has no authentication, so restrict it with network-policy.yaml, or add TLS and a user (docs/operations.md).
+# It has no authentication, so restrict it with network-policy.yaml, or add TLS and a user (docs/launching.md).
 apiVersion: v1
 kind: Service
 metadata: {name: etcd}
@@ -49,7 +49,7 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           resources:
-            requests: {cpu: "1", memory: 1Gi}  # Large jobs need more (docs/operations.md).
+            requests: {cpu: "1", memory: 1Gi}  # Large jobs need more (docs/launching.md).
           readinessProbe:
             httpGet: {path: /health, port: 2379}
           volumeMounts:

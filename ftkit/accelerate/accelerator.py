@@ -39,14 +39,14 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     A step that fails changes nothing, and its batches are drawn again. Count epochs with
     `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the job's current
     epoch. With the planned batch, `num_processes` is the planned number of ranks. Without it, `num_processes`
-    counts the ranks of all replicas that are training. See docs/transformers.md.
+    counts the ranks of all replicas that are training. See docs/frameworks.md.
 
     Args:
         arguments: the positional arguments of Accelerate's class.
         settings: its keyword arguments, and those of `ftkit.Manager`, such as `min_replicas` and `etcd`.
 
     Raises:
-        ConfigError: ftkit does not support one of the options; see docs/options.md.
+        ConfigError: ftkit does not support one of the options.
     """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:

@@ -42,7 +42,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     Buffers are broadcast from the first replica, and `SyncBatchNorm` layers synchronize over the replicas.
     The wrapper does not broadcast the model when it is created: replicas receive the state when they join.
-    docs/options.md lists the arguments and methods of torch's DDP that are refused or behave differently.
+    docs/limits.md lists the differences from torch's DDP.
 
     Args:
         manager: the manager of this replica.

@@ -25,7 +25,7 @@ _REFUSED = {
 
 @dataclass(frozen=True)
 class DDPOptions:
-    """The supported arguments of torch's DDP, with its defaults; docs/options.md lists the others."""
+    """The supported arguments of torch's DDP, with its defaults."""
 
     device_ids: Sequence[Any] | None = None
     output_device: Any = None

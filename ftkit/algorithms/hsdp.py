@@ -44,7 +44,7 @@ def replicate(
             own.
         bucket_bytes: the size of a gradient bucket.
         ddp_options: keyword arguments of torch's DDP, such as `broadcast_buffers` or
-            `find_unused_parameters`; see docs/options.md.
+            `find_unused_parameters`.
 
     Raises:
         ConfigError: the model or an option is not supported.

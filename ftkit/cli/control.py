@@ -262,6 +262,6 @@ def _wait(etcd: Etcd, job: str, what: str, name: str, incarnation: str, args: ar
             f"{name} has left, but is not training again after {wait_s:g} s: check its log before "
             "another replica is asked to leave, or increase --timeout. A scheduler restarts a drained "
             "replica if `ftkit run` has started it. `ftkit launch` does so only if the script exits with a "
-            "non-zero code (docs/preemptible.md)"
+            "non-zero code (docs/launching.md#updating-a-running-job)"
         )
     return outcome

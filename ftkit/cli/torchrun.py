@@ -1,4 +1,4 @@
-"""Read torchrun's flags for `ftkit run`. The table in docs/torchrun.md describes this module."""
+"""Read torchrun's flags for `ftkit run`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Form(Enum):
 
 def add_flags(parser: argparse.ArgumentParser) -> list[argparse.Action]:
     """Declare and return the flags that `ftkit run` has only for torchrun's sake."""
-    about = "Underscores and abbreviations work as under torchrun. docs/torchrun.md lists the differences."
+    about = "Underscores and abbreviations work as under torchrun. docs/launching.md lists the differences."
     group = parser.add_argument_group("torchrun's flags", about)
     add = group.add_argument
     streams = argument(read_streams)
@@ -120,7 +120,7 @@ def read_nodes(text: object) -> int:
         raise ValueError(
             f"a replica has a fixed size, so write --nnodes {counts[-1]}. To train on while nodes come "
             f"and go, write --nnodes 1 --min-replicas {counts[0]} --max-replicas {counts[-1]} --etcd URL, "
-            "which makes each node a replica (stage 2 in docs/first-script.md)"
+            "which makes each node a replica (docs/tutorial.md ports a script for that)"
         )
     return counts[0]
 

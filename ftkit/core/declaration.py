@@ -10,7 +10,7 @@ CLASS = "__class__"
 """The key for the name of a dataclass. A mapping with the same keys lacks it, and is still equal."""
 _CURE = (
     " (if what differs does not decide what is trained, declare the experiment with Manager(config=...), as "
-    "docs/sweeps.md shows)"
+    "docs/checkpoints.md shows)"
 )
 
 

@@ -22,8 +22,8 @@ writes the proof of death and revokes the lease, and the other members learn of 
 
 Before a group writes its first ticket, its keeper asks up to three peers to connect back (`reachability.py`).
 The ticket lists the peers with which that failed. If no peer has ever reached the group, the group exits with
-a configuration error, unless its exit would lose too much training (docs/network.md). Invariant I13 does not
-apply to an unreachable group.
+a configuration error, unless its exit would lose too much training. Invariant I13 does not apply to an
+unreachable group.
 
 The keeper detects hangs (`hangs.py`), because a hung trainer's salvager would join every new quorum, and the
 peers would wait for the script each time:

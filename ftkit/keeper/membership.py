@@ -136,7 +136,7 @@ class Quorum:
 
 
 class Membership(Closing):
-    """The registration of this process as a member of a job. See docs/own-algorithm.md.
+    """The registration of this process as a member of a job. See docs/toolkit.md.
 
     The constructor returns when the process is registered. From then on, a background thread keeps it in
     the job's quorums until `close`, the end of the `with` block or the end of the interpreter. Any thread may

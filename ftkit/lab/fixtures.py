@@ -4,7 +4,7 @@ Enable them in `conftest.py`:
 
     pytest_plugins = ["ftkit.lab.fixtures"]
 
-Everything that a fixture starts is stopped when the test ends. See docs/chaos.md for an example.
+Everything that a fixture starts is stopped when the test ends. See docs/faults.md for an example.
 """
 
 from __future__ import annotations

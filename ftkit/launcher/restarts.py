@@ -1,7 +1,7 @@
 """Decide what follows a start of a replica group: an exit, a restart, or a restart with another host.
 
-All nodes decide from the history and the outcome that node 0 has sent them, so they agree. The table of
-restart rules in docs/schedulers.md describes this module, which performs no I/O.
+All nodes decide from the history and the outcome that node 0 has sent them, so they agree. This module
+performs no I/O. docs/launching.md summarizes its rules.
 
 In a replica that spans several nodes, a host can lose its place in two ways. If there is evidence that it is
 broken, it is *retired*, and exits with 76. If it is only suspected, it *steps aside*: a spare host takes its

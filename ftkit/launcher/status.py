@@ -41,7 +41,7 @@ It cannot tell an unported script from one that is still importing or loading a 
 """
 _UNPORTED = (
     "no script has joined the job yet. The replicas train together once their scripts use ftkit.Manager or "
-    "an adapter (docs/first-script.md)"
+    "an adapter (docs/tutorial.md)"
 )
 _CONNECTING = "waiting for etcd at "
 _CONNECTING_S = 10.0

@@ -9,7 +9,7 @@ Lightning is imported when a strategy is created. It may be installed as `lightn
 `strategy.py` follows the stages of `Trainer.fit()`, and `steps.py` votes and repeats failed steps. `state.py`
 and `attributes.py` define the state that a joiner receives.
 
-docs/lightning.md and docs/details.md list the limits.
+docs/frameworks.md and docs/limits.md list the limits.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ class FtkitStrategy:
 
     Each committed step is one `global_step`. The training batches are split across the current replicas, and
     each replica gets the metrics of the whole validation set. One replica writes logs and checkpoints.
-    See docs/lightning.md for details.
+    See docs/frameworks.md for details.
 
     Args:
         shard: shard the model over the processes of each replica (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
         settings: the arguments of `ftkit.Manager`, such as `planned_world_size` and `etcd`, and those of
-            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
+            `DDPStrategy`, such as `find_unused_parameters`.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:

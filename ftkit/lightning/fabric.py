@@ -60,13 +60,13 @@ class FtkitStrategy:
 
     The script keeps its own loop. A step that fails changes nothing, and its batches are drawn again. Loop
     over `fabric.strategy.epochs(10)` instead of `range(10)`, so that a restarted replica resumes in the job's
-    current epoch. See docs/lightning.md for details.
+    current epoch. See docs/frameworks.md for details.
 
     Args:
         shard: shard the models over the processes of each replica (HSDP). Start these processes with
             `ftkit launch --nproc-per-group N`.
         settings: the arguments of `ftkit.Manager`, such as `planned_world_size` and `etcd`, and those of
-            `DDPStrategy`, such as `find_unused_parameters`. docs/options.md lists the DDP options.
+            `DDPStrategy`, such as `find_unused_parameters`.
     """
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:

@@ -10,8 +10,6 @@ point at which the state was saved, ftkit restores the objects in `state`. If th
 instead, ftkit loads all values other than tensors again.
 
 All code here runs on the training thread. `ftkit.runtime.drivers.lending` transfers the state.
-
-docs/details.md lists the side effects of a dry run.
 """
 
 from __future__ import annotations

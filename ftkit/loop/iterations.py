@@ -37,7 +37,7 @@ _BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 _LOST_BATCH = "a replica has left between two updates on its batch, so the iteration is repeated"
 _NOT_REPEATED = (
     "a fault has interrupted an iteration with several updates, and ftkit had no savepoint from which to "
-    'repeat it. The loop manager.steps(n, count="iterations") always has one (docs/loops.md)'
+    'repeat it. The loop manager.steps(n, count="iterations") always has one (docs/planned-batch.md)'
 )
 _NOT_UNDONE = "an iteration that must be repeated has written to frozen weights, of which ftkit had no copy"
 

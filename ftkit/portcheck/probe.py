@@ -288,7 +288,7 @@ class Probe(UpdateRecorder, Feature):
         if not hasattr(self, "_manager"):
             self._num_unmanaged += 1
             if self._num_unmanaged >= self.plan.limit:
-                sys.exit("the script trains without an ftkit.Manager; port it first (docs/first-script.md)")
+                sys.exit("the script trains without an ftkit.Manager; port it first (docs/tutorial.md)")
             return False
         runtime = loader_interface(self._manager)
         if runtime.in_state_callback():

@@ -54,7 +54,7 @@ _NESTED = (
 )
 SPANNING_STEP = (
     "a step that spans the end of the data loop cannot be repeated. To avoid restarts, also step inside the "
-    "loop if `loader.is_at_end` (docs/loops.md#accumulation-at-the-end-of-an-epoch)"
+    "loop if `loader.is_at_end` (docs/planned-batch.md#accumulation-at-the-end-of-an-epoch)"
 )
 _OTHER_EPOCH = (
     "the script trains on a loader that it has prepared after the job began, but not in this epoch, so a "

@@ -3,7 +3,7 @@
     from ftkit.torchft import DistributedDataParallel, DistributedSampler, Manager, Optimizer
     from ftkit.torchft import PGTransport, ProcessGroupGloo, ProcessGroupNCCL
 
-This package defines only what differs from ftkit; docs/torchft.md lists the differences. Imports from
+This package defines only what differs from ftkit; docs/toolkit.md lists the differences. Imports from
 torchft's submodules work too, as in `from ftkit.torchft.local_sgd import DiLoCo`. A torchft name that ftkit
 does not implement can be imported, but calling it raises an error. `install` makes `import torchft` itself
 give ftkit, with torchft's behavior wherever this package has released another one (`switch.py`).

@@ -150,9 +150,9 @@ def _add_options(settings: dict[str, Any], options: dict[str, str]) -> None:
 def ignored_variables(*, is_switched: bool) -> list[str]:
     """Return a message for each `TORCHFT_` variable that has no effect. No message contains a value."""
     return [
-        f"{name} has no effect without the switch (docs/torchft.md); set FTKIT_{_VARIABLES[name].upper()}"
+        f"{name} has no effect without the switch; set FTKIT_{_VARIABLES[name].upper()}"
         if name in _VARIABLES
-        else f"{name} has no effect in ftkit (docs/torchft.md)"
+        else f"{name} has no effect in ftkit"
         for name in child_environment()
         if name.startswith("TORCHFT_") and not (is_switched and name in _VARIABLES)
     ]

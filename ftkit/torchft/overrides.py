@@ -6,7 +6,7 @@ from ftkit.errors import ConfigError
 
 _IGNORED = (
     "%s overrides %s, which ftkit does not call as torchft does, because %s. Move that code into the "
-    "training loop (docs/torchft.md#programs-that-need-an-edit)"
+    "training loop (docs/toolkit.md#programs-that-need-an-edit)"
 )
 _PRIVATE = (
     "_allreduce_bucketized _apply_pending_state_dict _async_quorum _average _comm_hook _create_pg "

@@ -68,7 +68,7 @@ def refusal(name: str, advice: str) -> Callable[..., NoReturn]:
     """Return a function that raises an error about `name`."""
 
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise UnsupportedError(f"{name} is not in ftkit: {advice} (docs/torchft.md)")
+        raise UnsupportedError(f"{name} is not in ftkit: {advice} (docs/toolkit.md)")
 
     return refuse
 

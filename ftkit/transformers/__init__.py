@@ -3,7 +3,7 @@
 The adapter builds on `ftkit.accelerate`. `run.py` votes after the last backward pass of a step and before
 gradient clipping.
 
-docs/transformers.md and docs/details.md list the limits.
+docs/frameworks.md and docs/limits.md list the limits.
 """
 
 from ftkit.process.private_names import explaining_imports

@@ -1,4 +1,4 @@
-"""Refuse the `TrainingArguments` that cannot work over replicas; docs/options.md lists them."""
+"""Refuse the `TrainingArguments` that cannot work over replicas."""
 
 from __future__ import annotations
 

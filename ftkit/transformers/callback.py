@@ -52,7 +52,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
     committed. The number of steps per epoch is fixed, and is computed for the planned number of ranks. One
     replica writes logs and checkpoints, and each replica gets the metrics of the whole evaluation set. See
-    docs/transformers.md.
+    docs/frameworks.md.
 
     Args:
         settings: the arguments of `ftkit.Manager`, such as `planned_world_size`, `job` and `etcd`.

@@ -206,7 +206,7 @@ def peaks(place: Place, settings: dict[str, Any]) -> tuple[int, int, int]:
 def test_a_sharded_rank_holds_at_most_one_more_copy_of_its_gradients_than_hsdp(
     tmp_path: Path, etcd_url: str
 ) -> None:
-    """Users size their jobs by the bound in docs/sharding.md."""
+    """Users size their jobs by the bound in docs/gpus.md."""
     with closing(World(tmp_path, etcd_url, groups=2, ranks=2, device="cuda")) as world:
         for gradients, with_hsdp, with_ftkit in world.run(peaks):
             print(f"bytes of gradients: {gradients}; peak with HSDP: {with_hsdp}; with ftkit: {with_ftkit}")

@@ -26,7 +26,7 @@ EVERY = 10
 def test_the_majority_state_wins_and_the_longest_trained_member_breaks_a_tie(
     held: list[HeldState], right: int
 ) -> None:
-    """docs/operations.md states this rule."""
+    """The docstring of `StateDiffers` promises this rule."""
     assert choose(held) == right
 
 

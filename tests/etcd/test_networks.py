@@ -208,7 +208,7 @@ def test_a_lease_is_renewed_through_a_grpc_proxy(etcd_url, tmp_path):
 @pytest.mark.parametrize("has_user", [False, True])
 def test_a_job_keeps_its_leases_behind_a_grpc_proxy(own_etcd, tmp_path, job, has_user, request):
     if has_user and b"Version: 3.5.30\n" in subprocess.check_output([find_etcd(), "--version"]):
-        reason = "a user's leases expire behind this release's proxy; docs/operations.md warns of that"
+        reason = "a user's leases expire behind this release's proxy; docs/launching.md warns of that"
         request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
     login = {"user": "me", "password": "pw"} if has_user else {}
     if has_user:

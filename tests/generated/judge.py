@@ -212,7 +212,7 @@ def _has_fixed_order(spec: Spec) -> bool:
     if spec.loader == "counting stream" and spec.own_resume and spec.front == "plain":
         return False  # The script does not save the count, so its resume repeats orders under torchrun too.
     if spec.loader == "counting stream" and spec.renews_loader and spec.front == "lightning":
-        return False  # Lightning's unused iterators count too, and ftkit creates none (docs/lightning.md).
+        return False  # Lightning's unused iterators count too, and ftkit creates none.
     if spec.divides:
         return spec.loader != "shuffle"  # The port seeds its ranks in another way.
     if spec.front in ("fabric", "lightning", "trainer"):

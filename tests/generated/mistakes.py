@@ -1,4 +1,4 @@
-"""Make wrong ports: break one rule of docs/first-script.md in a right port that the generator has rendered.
+"""Make wrong ports: break one rule of docs/tutorial.md in a right port that the generator has rendered.
 
 A mistake is a list of edits to the port's source. It applies to each front end for which it has edits.
 """

@@ -239,4 +239,4 @@ if __name__ == "__main__":
     try:
         run(main)
     except ftkit.Left:
-        sys.exit(75 if "--start-again" in sys.argv else 0)  # as described in docs/preemptible.md
+        sys.exit(75 if "--start-again" in sys.argv else 0)  # as described in docs/launching.md

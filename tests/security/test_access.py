@@ -29,7 +29,7 @@ ATTEMPTS: dict[str, Callable[[Etcd, JobKeys], object]] = {
 
 @pytest.fixture
 def guarded(auth_server: EtcdServer, job: str) -> Iterator[World]:
-    """A job in an etcd that requires a password, set up as docs/operations.md describes."""
+    """A job in an etcd that requires a password, set up as docs/launching.md describes."""
     if "other" not in _users(auth_server):
         for words in (
             ("role", "add", "other"),

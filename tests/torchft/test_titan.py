@@ -24,7 +24,7 @@ RELEASES = {"0.3.0": ("titan_script.py", PACKAGES), "0.5.0": ("titan_engine_scri
 STEPS, KILL_AT, SYNC_EVERY, RANKS = 12, 5, 4, range(2)
 JOBS = {
     "0.3.0": ("hsdp", "diloco", "hsdp-kill", "diloco-kill"),
-    "0.5.0": ("hsdp", "diloco", "hsdp-kill"),  # docs/torchft.md says why its DiLoCo does not survive a kill.
+    "0.5.0": ("hsdp", "diloco", "hsdp-kill"),  # docs/toolkit.md says why its DiLoCo does not survive a kill.
 }
 TORCHFT = ("torchft==0.2.0", *DEPENDENCIES)
 

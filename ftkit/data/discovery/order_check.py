@@ -10,8 +10,9 @@ augmentation makes the images differ. ftkit still warns if a whole group of fiel
 one of two zipped streams. It also warns if the replicas have equal indices, but their datasets hold different
 entries at those indices.
 
-A replica with another order raises `JobMismatch` before its step is committed, and the others train on.
-docs/details.md lists the cases in which it only gets a warning, because the difference may be harmless.
+A replica with another order raises `JobMismatch` before its step is committed, and the others train on. It
+only gets a warning if the difference may be harmless, as it may be if the batches hold only floating-point
+numbers.
 """
 
 from __future__ import annotations

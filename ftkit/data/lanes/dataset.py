@@ -41,9 +41,6 @@ class Lanes(IterableDataset[object]):
     count. With a planned batch, a rank without a lane shares another rank's, so that the steps stay full. If
     that needs a replay of more than 128 batches, the rank first runs such copies for a while.
 
-    **When a read fails** with a network error, it is retried for half a minute. It then raises `DataError`,
-    and does so again on each replica that takes over the lane.
-
     **A resume** may change the numbers of replicas and workers. It may also change the batch size, unless
     several ranks read the same lane.
 
@@ -57,9 +54,6 @@ class Lanes(IterableDataset[object]):
         transform: a function from a lane's samples to other samples, such as a generator that packs tokens.
         interleave: whether each rank reads all of its lanes in turn, which endless lanes need. Otherwise each
             worker finishes a lane before it begins another. The default is True only for a function.
-            If there are so few lanes that the planned ranks would read all at once, ftkit turns this on by
-            itself when a replica is absent. It also does so once a lane of a function or of a generator has
-            yielded 10,000 batches while others wait.
         repeat: whether the lanes begin again with new seeds, so that the stream never ends.
         seed: the seed of the lanes' order and of their random numbers.
         revision: a number that you raise to resume a checkpoint after the stream has changed, for example

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 _SAME_SAMPLES = (
     "the ranks of this replica have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
     "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False if that is "
-    "meant (docs/sharding.md#several-ranks-and-an-unsharded-model)"
+    "meant (docs/gpus.md#several-ranks-and-an-unsharded-model)"
 )
 _SAME_FOR_SHARDS = (
     "the %d ranks over which FSDP shards the model all train on the same samples of %r. To give each rank "

@@ -132,24 +132,15 @@ class DataLoader:
     after `len(loader)` steps at the latest, and the next epoch begins with the samples that it has left.
 
     **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
-    `MicroBatches` of a whole step. The last step of the data may have fewer batches::
-
-        loader = DataLoader(manager, dataset, 16, accumulate=4)
-        for batches in loader:
-            optimizer.zero_grad()
-            for batch in batches:
-                (model(batch).mean() * loader.loss_scale).backward()
-            optimizer.step()
+    `MicroBatches` of a whole step. Multiply each batch's loss by `loss_scale`. The last step of the data may
+    have fewer batches.
 
     Run a backward pass for each batch, or ftkit treats the batch as left out (see below). You may instead
     combine several batches into one backward pass, if you do so in every step and use `accumulate`. Without
     `accumulate`, you can accumulate by hand: draw several batches, and use `no_sync()`.
 
     With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
-    With fewer replicas, each replica takes more batches. If a replica dies, the survivors repeat the step
-    with all of the step's samples. The learning rate therefore needs no adjustment, and the weights equal
-    those of a run without faults, up to rounding. That does not hold with dropout, random augmentation or
-    BatchNorm, whose results depend on which replica takes a sample.
+    Dropout, random augmentation and BatchNorm still depend on which replica takes a sample.
 
     **Left-out batches.** A script may catch an exception on one replica and continue with the next batch. All
     replicas then repeat the step with the same samples. If a replica leaves out a batch three times in a row,

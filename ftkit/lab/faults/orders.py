@@ -45,7 +45,7 @@ The durations are for a small model. The phases whose names are not obvious are:
 * `closing`: the current quorum is still running, but the next quorum is already known.
 * `want`: the replica requests to join a quorum.
 * `meeting`: a new quorum has been published, and its rendezvous begins.
-* `copy` and `rehearsal`: the stages of a joiner before its heal; see docs/joining.md.
+* `copy` and `rehearsal`: the stages of a joiner before its heal; see docs/faults.md.
 * `catch-up`: a joiner's heal begins.
 * `heal`: the training state is being sent or received.
 * `save`: a file of ftkit's own checkpoint, or of `torch.save`, has been written in part.

@@ -164,7 +164,7 @@ class Edits:
         found = {"These edits apply": self._kept, "The checkpoint overrides the script": self._overridden}
         text = " ".join(f"{what}: {'; '.join(dict.fromkeys(one))}." for what, one in found.items() if one)
         if text and not self._has_reported:
-            logger.warning("the script differs from the checkpoint. %s See docs/changing-models.md", text)
+            logger.warning("the script differs from the checkpoint. %s See docs/planned-batch.md", text)
         self._has_reported = True
 
 

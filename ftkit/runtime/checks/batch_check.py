@@ -51,7 +51,7 @@ IDENTICAL_BATCHES = (
 _REPEATED = (
     "this replica has started in a running job and repeats batches that the job has already trained on. The "
     "likely cause is a data iterator or a seed that starts from the beginning after each restart. Pass the "
-    "loader to ftkit.prepare, or call manager.seed(base + step) in each step (docs/first-script.md). If the "
+    "loader to ftkit.prepare, or call manager.seed(base + step) in each step. If the "
     "inputs are meant to recur, digest_every=0 lets the job run without comparing its replicas"
 )
 

@@ -46,7 +46,7 @@ _WARNING = (
 
 _LEFTOVER = (
     "the training loader has a DistributedSampler for %d rank(s), which covers only this replica, so "
-    "all replicas train on the same samples. Pass the loader to ftkit.prepare (docs/first-script.md)"
+    "all replicas train on the same samples. Pass the loader to ftkit.prepare (docs/tutorial.md)"
 )
 
 _ABSTAINS = Numbers(job=(0, -(1 << 40)))

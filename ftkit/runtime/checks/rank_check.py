@@ -19,7 +19,7 @@ _APART = (
     "the %d ranks of this replica hold unsharded models of the same shape with different weights. "
     "Unless the script divides the model among them by hand, EACH RANK TRAINS ITS OWN MODEL. Pass "
     "replicated_ranks=True to the Manager to train one model as DDP does, or replicated_ranks=False if the "
-    "ranks are meant to differ (docs/sharding.md#several-ranks-and-an-unsharded-model)"
+    "ranks are meant to differ (docs/gpus.md#several-ranks-and-an-unsharded-model)"
 )
 
 

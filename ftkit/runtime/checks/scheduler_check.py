@@ -28,7 +28,8 @@ from ftkit.runtime.state.registry import StateRegistry
 _UNDECLARED = (
     "the scheduler %s changes the learning rate, but is not in the replicated state, so a replica that joins "
     "or resumes would begin its schedule again, and train with wrong rates. Create it before the loop, and "
-    "pass it to ftkit.prepare or to the framework, or add it to Manager(state=...) (docs/loops.md#schedulers)"
+    "pass it to ftkit.prepare or to the framework, or add it to Manager(state=...) "
+    "(docs/planned-batch.md#schedulers)"
 )
 
 

@@ -20,7 +20,7 @@ from ftkit.runtime.step.refusals import Refusals
 _ONE_REPLICA = (
     "the line at %s:%d computes a learning rate or a batch from WORLD_SIZE or get_world_size(), which count "
     "only the ranks of one replica. Use manager.planned_world_size, or the framework's own world size. If "
-    "one replica is meant, use manager.settings.group_world_size (docs/errors.md#refusals)"
+    "one replica is meant, use manager.settings.group_world_size (docs/reference.md#refusals)"
 )
 _RATE = re.compile(r"(?i)(^|_)(lr|learning_rate)(_|$)|^(rate|SGD|Adam\w*|RMSprop|Muon)$")
 _BATCH = re.compile(r"(?i)batch|accum|(^|_)bs$|^DataLoader$")

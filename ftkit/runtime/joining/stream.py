@@ -11,7 +11,7 @@ on a source, because the script may be about to change the moments.
 A joiner's state counts as incomplete until it has the moments (I5). If the quorum fails first, the joiner
 heals again, and this time receives everything in the heal.
 
-docs/details.md lists the cases in which there is no late transfer, and the heal includes the moments.
+Where a late transfer would be unsafe or not worth its time, the heal includes the moments.
 
 The transfer has these stages:
 

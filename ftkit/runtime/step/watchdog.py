@@ -204,6 +204,6 @@ class Watchdog:
                 "this replica computes gradients while others end the step or average metrics, so all "
                 "replicas repeat the step. There are two common causes. If a joining replica restarts a "
                 "loop counter, derive that counter from current_step(). If the script skips a batch, skip "
-                "it before its backward pass (docs/data.md)"
+                "it before its backward pass"
             )
         return "the replicas are at different points in their scripts"

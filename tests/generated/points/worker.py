@@ -32,7 +32,7 @@ from tests.generated.points.shortcuts import take_shortcuts
 
 _ONE_SIDED = ("error", "counter", "end of an iteration")
 """Only the victim's peer would run the failed step's body, so a count of failed steps would differ between
-them. docs/loops.md forbids such a count for that reason, so this fault moves to the next point."""
+them. The manual forbids such a count for that reason, so this fault moves to the next point."""
 _MOST_POINTS = 1000
 _SALVAGE_S = quorums.SAVE_S
 
