@@ -18,7 +18,7 @@ _PLANNED = "test_an_absence_does_not_change_the_result"
 MAIN_PATHS = {
     "fresh seeds": "test_no_schedule_of_this_commit_breaks_an_invariant",
     "fresh seeds with a plan": "test_each_planned_batch_counts_once_in_its_step_whoever_is_present[fresh]",
-    "the README": "test_the_readmes_script_trains_in_two_processes[stage-2]",
+    "the README": "test_the_readmes_script_trains_on_three_replicas",
     "the commands": "test_a_job_can_be_launched_inspected_killed_and_drained",
     "a kill": "test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins",
     "a plan and a kill": f"{_PLANNED}[torch_models-batch_norm_statistics]",

@@ -1,32 +1,22 @@
-"""Check the documentation against the code: settings, commands, names, links and scripts.
-
-Run this file as a program to regenerate docs/settings.md and docs/cli.md.
-"""
+"""Check the documentation against the code: settings, commands, names, links and scripts."""
 
 import argparse
 import ast
 import importlib
-import inspect
-import os
 import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import yaml
 
 from ftkit.cli import main as cli
-from ftkit.config import FIELDS, Field, Settings
-from tests.support.alone import run_alone
-from transport import cli as transport_cli
+from ftkit.config import FIELDS
 
 ROOT = Path(__file__).resolve().parent.parent
 README = ROOT / "README.md"
-SETTINGS = ROOT / "docs/settings.md"
-CHECKPOINTS = ROOT / "docs/checkpoints.md"
 DOCUMENTS = sorted(
     path
     for path in [*ROOT.glob("*.md"), *ROOT.glob("changelog/*.md"), *(ROOT / "docs").rglob("*.md")]
@@ -42,69 +32,6 @@ INTERNAL_VARIABLES = {"FTKIT_REPLICA_INDEX"}
 """The variables with ftkit's prefix that are not settings."""
 
 
-def split_generated(page: Path) -> tuple[str, str, str]:
-    """Return a page's text before its generated part, that part, and the rest."""
-    text = page.read_text(encoding="utf-8")
-    parts = re.fullmatch(r"(.*<!-- \w+: generated[^\n]*\n)(.*)(<!-- end of .*)", text, flags=re.S)
-    assert parts, f"{page.name} has lost the comments that mark its generated part"
-    return parts[1], parts[2].strip() + "\n", parts[3]
-
-
-COMMON_SETTINGS = (
-    *("etcd", "job", "checkpoint_dir", "checkpoint_interval"),
-    *("planned_world_size", "min_replicas", "expected_replicas", "timeout", "bind"),
-)
-"""The settings that most jobs need, which docs/settings.md lists first."""
-
-
-def settings_table(title: str, fields: list[Field]) -> str:
-    """Return one section of docs/settings.md, in markdown."""
-    lines = [f"## {title}", "", "| setting | variable | default | meaning |", "| --- | --- | --- | --- |"]
-    for field in fields:
-        variables = ", ".join(f"`{name}`" for name in field.variables)
-        lines.append(f"| `{field.name}` | {variables} | {field.default_text} | {field.help} |")
-    return "\n".join(lines) + "\n"
-
-
-def settings_reference() -> str:
-    """Return the generated part of docs/settings.md."""
-    others = {field.name: field for field in FIELDS}
-    common = settings_table("Common settings", [others.pop(name) for name in COMMON_SETTINGS])
-    return common + "\n" + settings_table("Other settings", list(others.values()))
-
-
-def command_rows(parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
-    """Yield a table row of docs/cli.md for the command, or for each of its subcommands."""
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for choice in action._choices_actions:
-                yield from command_rows(action.choices[choice.dest], choice.help)
-            return
-    yield f"| `{parser.prog}` | {summary[0].upper()}{summary[1:]}. |"
-
-
-def command_reference() -> str:
-    """Return the generated part of docs/cli.md."""
-    sections = {
-        purpose: [
-            row for name, summary in commands.items() for row in command_rows(subcommand(name), summary)
-        ]
-        for purpose, commands in cli.PURPOSES.items()
-    }
-    sections["Transfer files"] = list(command_rows(transport_cli.build_parser()))
-    head = ["| command | purpose |", "| --- | --- |"]
-    return "\n".join("\n".join([f"## {title}", "", *head, *rows, ""]) for title, rows in sections.items())
-
-
-GENERATED = {SETTINGS: settings_reference, ROOT / "docs/cli.md": command_reference}
-
-
-def write_generated() -> None:
-    for page, generate in GENERATED.items():
-        before, _, after = split_generated(page)
-        page.write_text(f"{before}\n{generate()}\n{after}", encoding="utf-8")
-
-
 def blocks(text: str) -> str:
     """Return the code blocks of a document, indented or fenced, as lines."""
     fenced = re.findall(r"^```\w*\n(.*?)^```", text, flags=re.S | re.M)
@@ -114,30 +41,6 @@ def blocks(text: str) -> str:
 
 def python_snippets(path: Path) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", path.read_text(encoding="utf-8"), flags=re.S | re.M)
-
-
-@pytest.mark.parametrize("page", GENERATED, ids=lambda p: p.name)
-def test_the_generated_pages_are_current(page):
-    assert split_generated(page)[1] == GENERATED[page](), "regenerate the page: python -m tests.test_docs"
-
-
-def first_column(section: str) -> set[str]:
-    """Return the names in the first column of the tables in one section of docs/errors.md."""
-    text = (ROOT / "docs/errors.md").read_text(encoding="utf-8").partition(f"\n## {section}\n")[2]
-    return set(re.findall(r"^\| `(\w+)` \|", text.partition("\n## ")[0], flags=re.M))
-
-
-def test_the_reference_lists_every_exception():
-    modules = [importlib.import_module(name) for name in ("ftkit.errors", "transport.errors")]
-    classes = [item for module in modules for _, item in inspect.getmembers(module, inspect.isclass)]
-    assert first_column("Exceptions") == {c.__name__ for c in classes if issubclass(c, BaseException)}
-
-
-def test_the_reference_lists_every_event_kind():
-    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "ftkit").rglob("*.py"))
-    assert first_column("Events") == set(
-        re.findall(r'(?:self|quorums)\.(?:record|_announce)\(\s*"(\w+)"', source)
-    )
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
@@ -156,18 +59,6 @@ def test_source_files_that_are_named_exist(path):
         assert (ROOT / "ftkit" / name).exists() or (ROOT / name).exists(), f"{path.name} names {name}"
 
 
-def test_the_table_has_a_line_for_every_setting():
-    """The page is compared with the attributes of `Settings`, not with the list that generates it."""
-    lines = [line for line in split_generated(SETTINGS)[1].splitlines() if line.startswith("| `")]
-    documented = [line.split("|")[1].strip(" `") for line in lines]
-    attributes = {name for base in Settings.__mro__ for name in inspect.get_annotations(base)}
-    attributes.remove("address_rule")  # It records how `bind` and `advertise` were chosen.
-    attributes.remove("has_gather_window")
-    assert sorted(documented) == sorted(name for name in attributes if not name.startswith("_"))
-    assert all(line.count("|") == 5 for line in lines)
-    assert all(field.help for field in FIELDS)
-
-
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_link_targets_exist(path):
     text = path.read_text(encoding="utf-8")
@@ -180,6 +71,28 @@ def test_link_targets_exist(path):
         assert file.exists(), f"{path.name} links to {target}"
         if anchor and file.suffix == ".md":
             assert anchor in headings(file), f"{path.name} links to {target}"
+
+
+def test_pages_and_anchors_that_the_code_names_exist():
+    """An error that cites a deleted page leaves its reader without help."""
+    folders = ("ftkit", "transport", "examples", "scripts", "tests")
+    kinds = (".py", ".yaml", ".yml", ".sbatch", ".service", ".js", ".html")
+    paths = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in kinds]
+    citations = {
+        (path.relative_to(ROOT).as_posix(), page, anchor)
+        for path in [*paths, ROOT / "Makefile", ROOT / "docker-compose.yml"]
+        if ROOT / "tests/compat/released" not in path.parents  # Those files belong to earlier releases.
+        for page, anchor in re.findall(
+            r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text(encoding="utf-8")
+        )
+    }
+    assert len(citations) > 50
+    broken = [
+        f"{source}: {page}#{anchor}"
+        for source, page, anchor in sorted(citations)
+        if not (ROOT / page).exists() or (anchor and anchor not in headings(ROOT / page))
+    ]
+    assert not broken, "\n".join(broken)
 
 
 def headings(path: Path) -> set[str]:
@@ -206,7 +119,7 @@ def test_the_site_builds_without_a_warning(tmp_path):
     assert built.returncode == 0, built.stderr
     assert "ftkit.Manager.start_step" in (tmp_path / "docs/api.html").read_text(encoding="utf-8")
     assert (tmp_path / "index.html").exists()
-    assert "SLURM_ARRAY_TASK_ID" in (tmp_path / "docs/schedulers.html").read_text(encoding="utf-8")
+    assert "SLURM_ARRAY_TASK_ID" in (tmp_path / "docs/launching.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("path", DOCUMENTS + RECIPES, ids=lambda p: p.name)
@@ -259,92 +172,10 @@ def test_python_snippets_are_python(path):
         ast.parse(snippet)
 
 
-@pytest.mark.usefixtures("fork_server")
-@pytest.mark.slow
-def test_the_script_for_custom_loops_trains(tmp_path):
-    (snippet,) = (s for s in python_snippets(ROOT / "docs/own-algorithm.md") if "Manager(" in s)
-    ran = run_alone(snippet, tmp_path)
-    assert ran.returncode == 0, ran.stderr
-    assert ran.stdout.startswith("16 batches\ncommitted 1\n")
-    assert ran.stdout.endswith("committed 16\n")
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
-def test_the_script_with_checkpoints_resumes_after_it_is_killed(tmp_path):
-    (script,) = python_snippets(CHECKPOINTS)
-    step = "            optimizer.step()\n"
-    assert step in script
-    kill = step + "            if manager.current_step() == 300: manager.save_checkpoint(), os._exit(3)\n"
-    script = "import os\n" + script.replace(step, kill)
-    assert run_alone(script, tmp_path).returncode == 3
-    ran = run_alone(script, tmp_path)
-    assert ran.stdout == "finished at step 768\n", ran.stderr
-    assert "resumed at step 300" in ran.stderr
-
-
-def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
-    """Train a script for `steps` steps on two groups of two ranks, and return the output."""
-    assert "steps(1000)" in snippet
-    ending = "\nprint('done', manager.current_step())\n"
-    script = snippet.replace("steps(1000)", f"steps({steps})") + ending
-    (folder / "train.py").write_text(script, encoding="utf-8")
-    launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--nproc-per-group", "2"]
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    words = [*launch, "--max-restarts", "0", "--", "train.py"]
-    ran = subprocess.run(
-        words, cwd=folder, env=kept, capture_output=True, text=True, check=False, timeout=100
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count(f"done {steps}") == 4, ran.stdout
-    return ran.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
-def test_the_script_for_sharded_models_trains(tmp_path):
-    snippet, _ = python_snippets(ROOT / "docs/sharding.md")
-    launch_sharded(snippet, 5, tmp_path)
-
-
-@pytest.mark.parametrize("path", RECIPES, ids=lambda p: p.name)
-def test_each_recipe_is_shown_in_the_docs(path):
-    name = "one-group" if "one-group" in path.name else "schedulers"
-    page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
-    assert f"\n[{path.name}](../examples/deploy/{path.name})\n" in page
-
-
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_yaml_snippets_are_yaml(path):
     for snippet in re.findall(r"^```yaml\n(.*?)^```", path.read_text(encoding="utf-8"), flags=re.S | re.M):
         assert isinstance(yaml.safe_load(snippet), dict)
-
-
-def texts_in(sources: list[Path]) -> str:
-    """Return the string literals of some modules, without their docstrings."""
-    nodes = [node for path in sources for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))]
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    return "\n".join(str(n.value) for n in nodes if isinstance(n, ast.Constant) and n not in docstrings)
-
-
-@pytest.mark.parametrize(
-    ("heading", "sources"),
-    [
-        ("When nobody trains", ["core/quorum.py", "dashboard/status.py"]),
-        ("A replica exits or restarts", ["keeper/*.py", "etcd/lease.py", "runtime/quorum/*.py"]),
-    ],
-)
-def test_the_messages_in_the_troubleshooting_page_match_the_code(heading, sources):
-    """Users search the page for the message that they saw."""
-    given = texts_in([path for source in sources for path in (ROOT / "ftkit").glob(source)])
-    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
-    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    quoted = re.findall(r"^\| `([^`]+)` \|", section, flags=re.M)
-    assert len(quoted) >= 5
-    names = r"\b(?:trainer-\d+|\d+)\b"
-    for text in quoted:
-        for part in re.split(names, text):
-            assert part.strip(" ,") in given, text
 
 
 def test_names_imported_by_snippets_are_public():
@@ -372,7 +203,3 @@ def test_the_changelog_begins_with_the_current_version():
     sections = re.findall(r"^## \[(.+)\]", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.M)
     assert version is not None
     assert sections[0] == version[1]
-
-
-if __name__ == "__main__":
-    write_generated()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.generated.job import placement
-from tests.support import readme
+from tests.support import programs
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -19,17 +19,18 @@ MODEL = {r"(?m)^(\s*model = (torch\.nn|nn|Model).*)": r"\1.cuda()"}
 BATCH = {r"model\(batch\)": "model(batch.cuda())"}
 PART = {r"model\(part\)": "model(part.cuda())"}
 EDITS = {
-    "README.md": MODEL | PART | {r"epochs\(100\)": "epochs(2)"},
-    "docs/checkpoints.md": MODEL | PART | {"4096": "256", "=250": "=10"},
-    "docs/local-training.md": MODEL | BATCH | {"4096": "256", "=100": "=5"},
-    "docs/own-algorithm.md": MODEL | {r"\(inputs\) - targets": "(inputs.cuda()) - targets.cuda()"},
-    "docs/lightning.md": {},
-    "docs/sharding.md": {
+    "README.md": MODEL | PART | {r"epochs\(5\)": "epochs(2)"},
+    "CHECKPOINTS": MODEL | PART | {"4096": "256", "=250": "=10"},
+    "docs/without-a-plan.md": MODEL | BATCH | {"4096": "256", "=100": "=5"},
+    "EXPLICIT_WRAPPERS": MODEL | {r"\(inputs\) - targets": "(inputs.cuda()) - targets.cuda()"},
+    "docs/frameworks.md": {},
+    "docs/gpus.md": PART
+    | {
         r'dist.init_process_group\("gloo"\)': "import os\n"
         'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())\n'
         'dist.init_process_group("nccl")',
         '"cpu"': '"cuda"',
-        r"steps\(1000\)": "steps(5)",
+        r"epochs\(2\)": "epochs(1)",
     },
     "examples/ddp_ported.py": MODEL | {r"\(x\), y": "(x.cuda()), y.cuda()", r"\[:200\]": "[:200].cuda()"},
     "examples/grpo.py": {r"(?m)^(?=model =)": 'torch.set_default_device("cuda")\n'},
@@ -39,7 +40,10 @@ EDITS = {
     "examples/finetuning.py": {"use_cpu=True": "use_cpu=False", ":448": ":48"},
     "examples/forecasting.py": {'"cpu"': '"cuda"', "max_epochs=3": "max_epochs=1"},
 }
-"""The patterns and replacements that move each script to its GPU, and that shorten it."""
+"""The patterns and replacements that move each script to its GPU, and that shorten it.
+
+A name in capitals is a program in tests/support/programs.py.
+"""
 NEEDS = {"examples/ignite.py": ["ignite"], "examples/forecasting.py": ["pytorch_forecasting"]}
 """The packages that a machine for `make gpu` may lack."""
 ENDING = """
@@ -53,11 +57,9 @@ def blocks_of(name):
 
 
 def edited(name):
-    source = (ROOT / name).read_text(encoding="utf-8")
+    source = getattr(programs, name) if name.isupper() else (ROOT / name).read_text(encoding="utf-8")
     if name.endswith(".md"):
         source = next(block for block in blocks_of(name) if "import torch\n" in block)
-    if name == "README.md":
-        source = readme.script(2)
     for pattern, replacement in EDITS[name].items():
         source, count = re.subn(pattern, replacement, source)
         assert count, f"{name} no longer has {pattern}"
@@ -92,7 +94,7 @@ def test_the_edits_still_fit_the_script(name):
 @pytest.mark.parametrize("name", EDITS)
 def test_a_script_trains_on_two_replicas(name, tmp_path):
     need(*NEEDS.get(name, ()))
-    train(edited(name), tmp_path, ranks=2 if "sharding" in name else 1)
+    train(edited(name), tmp_path, ranks=2 if name == "docs/gpus.md" else 1)
 
 
 LANES = """\

@@ -1,47 +1,55 @@
-"""The README's script trains in both stages, and its figures are those of the benchmarks."""
+"""The README's commands train its script, and its figures are those of the benchmarks.
 
-import os
+tests/deploy/test_two_machines.py runs the commands for two machines.
+"""
+
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from ftkit.checkpoint.store import CheckpointStore
 from tests.support import readme
+from tests.support.pages import DOCS, follow
 
-ROOT = Path(__file__).resolve().parent.parent
+PAGE = "../README.md"
+NUMBER = r"(?<![\w.,])\d+(?:[.,]\d+)*"
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "train.py").write_text(readme.SCRIPT, encoding="utf-8")
+    return tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("stage", "command"),
-    [
-        (1, "run --nproc-per-node 2 --max-restarts 0 --checkpoint-dir checkpoints train.py"),
-        (2, "launch --groups 2 --max-restarts 0 -- train.py"),
-    ],
-    ids=["stage-1", "stage-2"],
-)
-def test_the_readmes_script_trains_in_two_processes(tmp_path, stage, command):
+@pytest.mark.usefixtures("fork_server")
+def test_the_readmes_script_trains_without_a_launcher(folder):
+    assert re.findall(r"finished epoch (\d)", follow(PAGE, "python", folder)) == [*"01234"]
+
+
+@pytest.mark.slow
+def test_the_readmes_script_trains_on_three_replicas(folder):
     """Users copy this script first. The test uses no fork server, so it also covers a cold start."""
-    script = readme.script(stage)
-    assert "epochs(100)" in script
-    ending = "print(f'done {manager.current_step()}\\n', end='')\n"
-    (tmp_path / "train.py").write_text(script.replace("epochs(100)", "epochs(1)") + ending, encoding="utf-8")
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
-    words = [sys.executable, "-m", "ftkit.cli.main", *command.split()]
-    ran = subprocess.run(
-        words, cwd=tmp_path, env=kept, capture_output=True, text=True, check=False, timeout=100
-    )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count("done 50" if stage == 1 else "done 17") == 2, ran.stdout
+    output = follow(PAGE, "ftkit launch", folder)
+    assert re.findall(r"finished epoch (\d)", output) == [*"01234"]
+    assert "restart" not in output
+    assert CheckpointStore(str(folder / "checkpoints")).checkpoints()[0].step == 85
 
 
-def test_the_readmes_figures_stand_in_a_table_of_the_benchmarks():
-    """A ratio with another basis than its table misleads the reader who follows the link."""
-    section = readme.TEXT.partition("## When to use ftkit")[2].partition("\n## ")[0]
-    page = (ROOT / "docs/benchmarks.md").read_text(encoding="utf-8")
-    tables = " ".join(line for line in page.splitlines() if line.startswith("|"))
-    figures = re.findall(r"\d+\.\d+|\d[\d,]*(?= (?:times|ms|s)\b)", section)
-    assert figures
-    assert set(figures) <= set(re.findall(r"\d[\d,.]*", tables))
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_the_readmes_script_passes_the_check_of_a_port(folder):
+    assert re.search(r"(?m)^kill and rejoin +ok", follow(PAGE, "ftkit check-port", folder, 390))
+
+
+def test_the_readmes_figures_stand_in_the_benchmarks():
+    """A figure that was measured again would otherwise stay in the README."""
+    section = readme.TEXT.partition("\n## Results\n")[2].partition("\n## ")[0]
+    page = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
+
+    def cells(text):
+        return set(re.findall(NUMBER, " ".join(re.findall(r"(?m)^\|[^|]*(\|.*)", text))))
+
+    assert len(cells(section)) >= 4
+    assert cells(section) - {"1"} <= cells(page)  # The baseline of a ratio is 1.
+    assert set(re.findall(NUMBER, section)) - {"1"} <= set(re.findall(NUMBER, page))

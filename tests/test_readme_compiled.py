@@ -1,8 +1,7 @@
-"""The README's ports survive a kill with `torch.compile` and bfloat16 autocast, which jobs on GPUs use."""
+"""The README's script and the Trainers survive a kill with `torch.compile` and bfloat16, as on GPUs."""
 
 import json
 import os
-import re
 import subprocess
 import sys
 from itertools import pairwise
@@ -54,7 +53,7 @@ model = torch.compile(Module(), backend=BACKEND)
 loader = torch.utils.data.DataLoader(torch.linspace(-1, 1, 1600).unsqueeze(1), 16, shuffle=True)
 options = dict(accelerator=DEVICE, devices=1, precision="bf16-mixed", max_epochs=3)
 options |= dict(logger=False, enable_checkpointing=False, enable_progress_bar=False)
-{port}, **options).fit(model, loader)
+lightning.Trainer(strategy=FtkitStrategy(planned_world_size=2), **options).fit(model, loader)
 """
 TRAINER = """\
 import transformers
@@ -62,18 +61,21 @@ from ftkit.transformers import FtkitCallback
 
 class Model(Network):
     def forward(self, x):
-        return {{"loss": super().forward(x).square().mean()}}
+        return {"loss": super().forward(x).square().mean()}
 
 torch.manual_seed(0)
 model = Model()
 options = dict(use_cpu=DEVICE == "cpu", bf16=True, torch_compile_backend=BACKEND, num_train_epochs=3)
 options |= dict(per_device_train_batch_size=16, learning_rate=1e-3, save_strategy="no", disable_tqdm=True)
 arguments = transformers.TrainingArguments("output", report_to=[], **options)
-{port}, train_dataset=[{{"x": x}} for x in torch.linspace(-1, 1, 1600).unsqueeze(1)]).train()
+data = [{"x": x} for x in torch.linspace(-1, 1, 1600).unsqueeze(1)]
+callbacks = [FtkitCallback(planned_world_size=2)]
+transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train()
 """
-STAGE_2 = {
+EDITS = {
+    "planned_world_size=6": "planned_world_size=2",
     "torch.nn.Linear(1, 2)": "torch.compile(Network().to(DEVICE), backend=BACKEND)",
-    "epochs(100)": "epochs(3)",
+    "epochs(5)": "epochs(3)",
     "model(part).square().mean().backward()": "with torch.autocast(DEVICE, torch.bfloat16):\n"
     "                loss = model(part.to(DEVICE)).square().mean()\n"
     "            loss.backward()",
@@ -82,20 +84,14 @@ FRONTS = ("plain", "lightning", "trainer")
 
 
 def script_of(front):
-    """Return a whole script around the README's lines. An absence raises a rank's parts from one to two."""
-    return re.sub(r"planned_world_size=\d+", "planned_world_size=2", _with_the_readmes_plan(front))
-
-
-def _with_the_readmes_plan(front):
-    if front == "plain":
-        source = readme.script(2)
-        for old, new in STAGE_2.items():
-            assert old in source
-            source = source.replace(old, new)
-        return source
-    library, template = {"lightning": ("lightning", LIGHTNING), "trainer": ("transformers", TRAINER)}[front]
-    (port,) = re.findall(rf"(?m)^({library}\.Trainer\(.*planned_.*)\)$", readme.TEXT)
-    return template.format(port=port)
+    """Return a whole script. An absence raises a rank's parts from one to two."""
+    if front != "plain":
+        return {"lightning": LIGHTNING, "trainer": TRAINER}[front]
+    source = readme.SCRIPT
+    for old, new in EDITS.items():
+        assert old in source
+        source = source.replace(old, new)
+    return source
 
 
 def train(front, device, backend, folder, *, kills):

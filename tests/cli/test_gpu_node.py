@@ -26,17 +26,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 def launch(start, folder, etcd_url, job, *flags):
     """Run the README's command on its script, which is moved to the GPU and shortened to one epoch."""
-    script = readme.script(2)
+    script = readme.SCRIPT
     for old, new in (
         ("Linear(1, 2)", "Linear(1, 2).cuda()"),
         ("model(part)", "model(part.cuda())"),
-        ("(100)", "(1)"),
+        ("epochs(5)", "epochs(1)"),
     ):
         assert old in script
         script = script.replace(old, new)
     (folder / "train.py").write_text(script + "\nprint('replicas:', manager.num_participants())\n")
     words = re.search(r"^    ftkit launch (.*)", readme.TEXT, re.MULTILINE)[1].split()
-    words = [folder / word if word in ("train.py", "checkpoints-2") else word for word in words]
+    words = [folder / word if word in ("train.py", "checkpoints") else word for word in words]
     return start("launch", "--etcd", etcd_url, "--job", job, *flags, *words)
 
 
@@ -45,18 +45,10 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
     if len(gpus()) < 3:
         pytest.skip("needs three GPUs")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(gpus()))
-    run = launch(
-        start,
-        tmp_path,
-        etcd_url,
-        job,
-        "--min-replicas",
-        3,
-        *re.search(r"`(--devices-per-group) (1)`", readme.TEXT).groups(),
-    )
+    run = launch(start, tmp_path, etcd_url, job, "--min-replicas", 3, "--devices-per-group", 1)
     assert run.wait(300) == 0, run.text
     assert run.text.count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints-2")).checkpoints()[0].step == 17
+    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 17
 
 
 @pytest.mark.gpu

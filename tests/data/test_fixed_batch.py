@@ -76,7 +76,7 @@ def train(folder, etcd_url, job, replicas):
 @pytest.mark.extended
 @pytest.mark.timeout(240)
 def test_the_number_of_replicas_changes_only_what_is_random_or_depends_on_the_batch(tmp_path, etcd_url, job):
-    """docs/data.md promises equal weights only without these, and names the two remedies."""
+    """docs/without-a-plan.md promises equal weights only without these."""
     one, two = (train(tmp_path / str(replicas), etcd_url, job, replicas) for replicas in (1, 2))
     gaps = {name: (one[name] - two[name]).abs().max().item() for name in one}
     assert {name for name, gap in gaps.items() if gap < 1e-12} == {"LayerNorm", "seeded augmentation"}

@@ -104,7 +104,10 @@ class Contrast(nn.Linear):
         self.register_buffer("position", torch.tensor(0))
 
     def forward(self, keys, manager):
-        follow("self.queue", self=self, keys=keys, manager=manager)
+        rows = ftkit.all_gather(manager, keys.detach()).rows
+        places = (self.position + torch.arange(len(rows), device=rows.device)) % len(self.queue)
+        self.queue[places] = rows
+        self.position.copy_(places[-1] + 1)
         return super().forward(keys).sum()
 
     def newest(self):

@@ -15,8 +15,8 @@ Row = dict[str, object]
 LOADERS = ("shuffle", "sampler", "stateful", *STREAMS, "ftkit", "none")
 _ON = (True,)
 GUIDES: dict[str, dict[str, tuple]] = {
-    "first-script.md lightning.md transformers.md": {"front": FRONTS},
-    "first-script.md": {"compiles": ("model", "layer"), "stops_gc": _ON},
+    "tutorial.md frameworks.md": {"front": FRONTS},
+    "tutorial.md": {"compiles": ("model", "layer"), "stops_gc": _ON},
     "data.md": {
         "loader": LOADERS,
         "divides": _ON,
@@ -27,7 +27,7 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "accumulate": (2,),
         "seeding": ("common", "none", "rank"),
     },
-    "loops.md": {
+    "planned-batch.md": {
         "has_head": _ON,
         "has_tail": _ON,
         "renews_loader": _ON,
@@ -51,20 +51,20 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "validates": _ON,
         "stops_early": _ON,
     },
-    "options.md": {
+    "limits.md": {
         "buffers": ("batchnorm", "counter"),
         "gradient_hook": _ON,
         "update_hook": _ON,
         "recomputes": ("non-reentrant", "reentrant"),
     },
-    "changing-models.md": {"freezes": _ON},
-    "sharding.md": {"layout": ("copies", "shards")},
-    "local-training.md": {"local": ("DiLoCo", "LocalSGD")},
-    "joining.md": {"join": ("heal", "rehearse", "copy")},
-    "settings.md": {"waits": _ON, "transport": ("pg",)},
-    "operations.md": {"fault": ("kill", "sigterm", "freeze"), "error": _ON, "checks_gradients": _ON},
+    "planned-batch.md limits.md": {"freezes": _ON},
+    "gpus.md": {"layout": ("copies", "shards")},
+    "without-a-plan.md": {"local": ("DiLoCo", "LocalSGD")},
+    "concepts.md faults.md": {"join": ("heal", "rehearse", "copy")},
+    "reference.md": {"waits": _ON, "transport": ("pg",)},
+    "faults.md": {"fault": ("kill", "sigterm", "freeze"), "error": _ON, "checks_gradients": _ON},
     "checkpoints.md": {"checkpoint_every": (3,), "snapshots": _ON, "own_resume": _ON, "total loss": _ON},
-    "preemptible.md": {"notices": _ON, "preemption": _ON},
+    "faults.md launching.md": {"notices": _ON, "preemption": _ON},
 }
 """The dimensions, by the guides that describe them. Most are fields of `Spec`."""
 DIMENSIONS = {name: values for group in GUIDES.values() for name, values in group.items()}

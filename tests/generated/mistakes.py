@@ -19,7 +19,8 @@ Edits = tuple[tuple[str, str], ...]
 class Mistake:
     name: str
     rule: int
-    """The number of the rule in the tutorial."""
+    """What the rule concerns: 1 `prepare`, 2 the loop's counters, 3 the state, 4 the rank, 5 the writer,
+    6 common decisions, 7 failed steps."""
     script: str
     """The right port in which the mistake is made; see `SCRIPTS`."""
     advice: str

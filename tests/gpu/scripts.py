@@ -78,7 +78,7 @@ model = Module()
 loader = torch.utils.data.DataLoader(data, 16)
 options = dict(devices=1, precision="bf16-mixed" if IN_GRAPHS else "32-true", max_epochs=EPOCHS)
 options |= dict(logger=False, enable_checkpointing=False, enable_progress_bar=False)
-{lightning}, **options).fit(model, loader)
+lightning.Trainer(strategy=FtkitStrategy(planned_world_size=6), **options).fit(model, loader)
 """
 _TRAINER = """
 import transformers
@@ -86,14 +86,15 @@ from ftkit.transformers import FtkitCallback
 
 class Model(Network):
     def forward(self, x):
-        return {{"loss": self.run(x)}}
+        return {"loss": self.run(x)}
 
 model = Model()
 options = dict(bf16=IN_GRAPHS, num_train_epochs=EPOCHS, per_device_train_batch_size=16, max_grad_norm=0)
 options |= dict(save_strategy="no", disable_tqdm=True, report_to=[], lr_scheduler_type="constant")
 arguments = transformers.TrainingArguments("output", **options)
 optimizers = torch.optim.AdamW(model.parameters()), None
-trainer = {transformers}, train_dataset=[{{"x": x}} for x in data], optimizers=optimizers)
+more = dict(train_dataset=[{"x": x} for x in data], optimizers=optimizers)
+trainer = transformers.Trainer(model, arguments, callbacks=[FtkitCallback(planned_world_size=6)], **more)
 trainer._get_train_sampler = lambda *_: torch.utils.data.SequentialSampler(data)
 trainer.train()
 """
@@ -102,14 +103,20 @@ _BACKWARD = r"model\(part\).square\(\).mean\(\).backward\(\)"
 _ON_GPU = {
     r"torch.nn.Linear\(1, 2\)": "Network()",
     r"(?m)^data = .*\n": "",
-    r"epochs\(100\)": "epochs(EPOCHS)",
+    r"(?m)^(loader = .*)shuffle=True": "sampler = torch.utils.data.DistributedSampler(data, num_replicas=1, "
+    r"rank=0)\n\1sampler=sampler",
+    r"(?m)^optimizer = .*\n": r"\g<0>scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)\n",
+    r"(?s)\)  # Each step.*?loader\)\n": ")\nmodel, optimizer, loader, scheduler = "
+    "ftkit.prepare(manager, model, optimizer, loader, scheduler)\n",
+    r"epochs\(5\):\n": "epochs(EPOCHS):\n    sampler.set_epoch(epoch)\n",
+    r"(?s)if manager.writer:.*": "scheduler.step()\n",
     _BACKWARD: "with autocast():\n                loss = model(part.cuda())\n            loss.backward()",
 }
 _EDITS = {
     "plain": {},
     "fsdp2": {
         r"num_replicas=1, rank=0": "num_replicas=2, rank=int(os.environ['RANK'])",
-        r"(?s)(optimizer = .*?)(progress = .*?planned_world_size=\d+\)\n)": r"\2"
+        r"(?s)(optimizer = .*?)(manager = .*?planned_world_size=\d+\)\n)": r"\2"
         'torch.distributed.init_process_group("nccl")\n'
         'mesh = torch.distributed.init_device_mesh("cuda", (2,))\n'
         "ftkit.fully_shard(manager, model, units=[model.layers[0]], mesh=mesh)\n\\1",
@@ -131,7 +138,7 @@ _EDITS = {
         r"loss.backward\(\)": "accelerator.backward(loss)",
     },
 }
-"""What turns the README's stage 2 into a script for each front end that keeps the script's own loop."""
+"""What turns the README's script into one for each front end that keeps the script's own loop."""
 FRONTS = (*_EDITS, "lightning", "trainer")
 
 
@@ -143,14 +150,12 @@ def _whole(body, plan, in_graphs):
 def port(front, plan, *, in_graphs):
     """Return the script with ftkit. `in_graphs` turns on inductor, CUDA graphs and bfloat16."""
     if front in _EDITS:
-        body = readme.script(2)
+        body = readme.SCRIPT
         for pattern, replacement in (_ON_GPU | _EDITS[front]).items():
             body, count = re.subn(pattern, replacement, body)
             assert count == 1, f"the README's script no longer has {pattern}"
     else:
-        lines = re.findall(r"(?m)^((lightning|transformers)\.Trainer\(.*planned_.*)\)$", readme.TEXT)
-        template = _LIGHTNING if front == "lightning" else _TRAINER
-        body = template.format(**{library: line for line, library in lines})
+        body = _LIGHTNING if front == "lightning" else _TRAINER
     body = re.sub(r"planned_world_size=\d+", f"planned_world_size={plan}", body)
     return _whole(f"commits.follow()\n{body}", plan, in_graphs)
 

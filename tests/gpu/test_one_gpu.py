@@ -13,7 +13,26 @@ from tests.support import readme
 
 pytestmark = [pytest.mark.gpu, pytest.mark.extended, pytest.mark.timeout(900)]
 
-ON_GPU = {"Linear(1, 2)": "Linear(1, 2).cuda()", "model(part)": "model(part.cuda())", "(100)": "(1)"}
+ON_GPU = {
+    "Linear(1, 2)": "Linear(1, 2).cuda()",
+    "model(part)": "model(part.cuda())",
+    "epochs(5)": "epochs(1)",
+}
+DDP = """\
+import os, torch
+
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+torch.distributed.init_process_group("nccl")
+torch.manual_seed(0)
+data = torch.linspace(-1, 1, 1600).unsqueeze(1)
+loader = torch.utils.data.DataLoader(data, 16, sampler=torch.utils.data.DistributedSampler(data))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 2).cuda())
+optimizer = torch.optim.AdamW(model.parameters())
+for batch in loader:
+    optimizer.zero_grad()
+    model(batch.cuda()).square().mean().backward()
+    optimizer.step()
+"""
 LIGHTNING = """\
 import lightning, torch
 {imports}
@@ -55,25 +74,15 @@ def ftkit(folder, *words, front="plain", **variables):
 
 def test_three_replicas_train_the_readmes_script(tmp_path):
     ending = "\nprint('replicas:', manager.num_participants())\n"
-    (tmp_path / "train.py").write_text(edited(readme.script(2), ON_GPU) + ending)
+    (tmp_path / "train.py").write_text(edited(readme.SCRIPT, ON_GPU) + ending)
     words = re.search(r"(?m)^    ftkit (launch .*)", readme.TEXT)[1].split()
     assert ftkit(tmp_path, *words).count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints-2")).checkpoints()[0].step == 17
+    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 17
 
 
 def plain_scripts():
-    original = edited(
-        readme.script(0),
-        {
-            'torch.distributed.init_process_group("gloo")': "import os\n"
-            'torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))\n'
-            'torch.distributed.init_process_group("nccl")',
-            "Linear(1, 2)": "Linear(1, 2).cuda()",
-            "model(batch)": "model(batch.cuda())",
-            "(100)": "(1)",
-        },
-    )
-    return original, edited(readme.script(2), ON_GPU)
+    sampler = "sampler=torch.utils.data.DistributedSampler(data, num_replicas=1, rank=0)"
+    return DDP, edited(readme.SCRIPT, ON_GPU | {"shuffle=True": sampler})
 
 
 def lightning_scripts():

@@ -52,7 +52,7 @@ def test_the_readme_of_a_release_has_no_relative_links(package: Any) -> None:
     assert len(links) > 10
     assert all("".join(link).startswith(("https://", "#")) for link in links)
     assert f"({page}/blob/v1.2.3/ARCHITECTURE.md)" in readme
-    assert f'"{page}/raw/v1.2.3/docs/site/loss.svg"' in readme
+    assert f'"{page}/raw/v1.2.3/docs/site/pace-light.svg"' in readme
 
 
 @pytest.mark.timeout(900)  # torch is installed once more
