@@ -119,13 +119,12 @@ class Settings:
         "name of the job; its etcd keys are stored under `/ftkit/<job>/`", values.read_name, "default"
     )
     run_id: str | None = _setting(
-        "name of this run of the job, the same on all replicas; a replica that is restarted after this run "
-        "has finished exits at once, whereas a run with a new name trains again",
+        "name of this run of the job; a replica that is restarted after this run has finished exits at once",
         values.read_text,
         shown="the id from Slurm or torchrun, or the start time of `ftkit launch`",
     )
     replica_id: str = _setting(
-        "stable name of this replica group, unique in the job", values.read_name, shown="hostname"
+        "stable name of this replica, unique in the job", values.read_name, shown="hostname"
     )
     token: str | None = _setting(
         "secret that the replicas of the job present to each other; a job on several hosts needs it",
@@ -133,14 +132,12 @@ class Settings:
         shown="derived from a secret of the host",
         secret=True,
     )
-    group_rank: int = _setting(
-        "rank of this process in its replica group", values.whole(0), shown="0", also="RANK"
-    )
+    group_rank: int = _setting("rank of this process in its replica", values.whole(0), shown="0", also="RANK")
     group_world_size: int = _setting(
-        "number of processes of a replica group", values.whole(1), 1, also="WORLD_SIZE"
+        "number of processes of a replica", values.whole(1), 1, also="WORLD_SIZE"
     )
     master_addr: str | None = _setting(
-        "address of the store through which the ranks of one replica group find each other",
+        "address of the store through which the ranks of one replica find each other",
         values.read_host,
         also="MASTER_ADDR",
     )
@@ -154,16 +151,16 @@ class Settings:
         False,
     )
     min_replicas: int = _setting(
-        "the job trains only while at least this many replica groups are present", values.whole(1), 1
+        "the job trains only while at least this many replicas are present", values.whole(1), 1
     )
     max_replicas: int = _setting(
-        "at most this many replica groups train together, and the others wait as spares; 0: no limit",
+        "at most this many replicas train together, and the others wait as spares; 0: no limit",
         values.whole(0),
         0,
     )
     expected_replicas: int | None = _setting(
-        "number of replica groups that you start; without `planned_world_size`, it is the job's plan; a job "
-        "that can train with fewer waits up to `join_timeout` for them before its first step",
+        "number of replicas that you start; a job that can train with fewer waits up to `join_timeout` for "
+        "them before its first step",
         values.whole(1),
         shown="`--groups` under `ftkit launch`, otherwise `min_replicas`",
     )
@@ -217,8 +214,7 @@ class Settings:
         0,
     )
     join_timeout: float = _setting(
-        "when the replicas regroup, how long they wait for one that is alive but busy, before they continue "
-        "without it",
+        "how long the replicas wait for one that is alive but busy, before they form a new quorum without it",
         values.seconds(above=0),
         shown="`timeout`",
     )
@@ -307,14 +303,13 @@ class Settings:
         shown="take over if the script allows it, and otherwise wait; false for torchft's API",
     )
     planned_world_size: int | None = _setting(
-        "the number of ranks whose batches each step trains on, so that the job trains the same model on any "
-        "number of machines; this turns on `planned_batch`, and replicas beyond the plan wait as spares",
+        "number of ranks whose batches each step trains on, however many are present; this turns on "
+        "`planned_batch`, and replicas beyond the plan wait as spares",
         values.whole(1, MOST_PLANNED),
         shown="the checkpoint's plan, or else the ranks of `expected_replicas`",
     )
     replicated_ranks: bool | None = _setting(
-        "true if the ranks of a replica group each hold a copy of the model, as under DDP; false if they "
-        "shard it",
+        "true if the ranks of a replica each hold a copy of the model, as under DDP; false if they shard it",
         values.read_bool,
         shown="detected",
     )
@@ -390,8 +385,7 @@ class Settings:
     )
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
-        "time between two reports of a replica's progress and metrics; longer in jobs of more than 5 "
-        "replica groups",
+        "time between two reports of a replica's progress; longer in jobs of more than 5 replicas",
         values.seconds(above=0),
         10.0,
     )
@@ -524,7 +518,7 @@ class Settings:
 FIELDS: tuple[Field, ...] = tuple(
     Field(name=f.name, **f.metadata) for f in dataclasses.fields(Settings) if f.metadata
 )
-"""All settings, in the order of their definition. docs/settings.md is generated from them."""
+"""All settings, in the order of their definition. docs/reference.md lists them."""
 _BY_NAME = {field.name: field for field in FIELDS}
 
 

@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from torch.distributed.run import determine_local_world_size, get_args_parser
@@ -17,12 +16,11 @@ from ftkit.cli.main import main
 from ftkit.etcd.ports import free_port
 
 FLAGS = {flag: action for action in get_args_parser()._actions[1:] for flag in action.option_strings}
-PAGE = (Path(__file__).parents[2] / "docs/torchrun.md").read_text().partition("## Flags")[2]
-ROWS = {
-    flag: text
-    for flags, text in re.findall(r"(?m)^\| (`.*?) \| (.*)", PAGE)
-    for flag in re.findall("`(.*?)`", flags)
+REFUSED = {
+    *("duplicate_stdout_filters", "duplicate_stderr_filters", "logs_specs", "event_log_handler"),
+    *("print_completion", "numa_binding", "virtual_local_rank"),
 }
+WITHOUT_EFFECT = {"monitor_interval", "exit_barrier_timeout", "start_method"}
 TWO_NODES = "--nnodes 2 --node_rank 1 --master_addr 127.0.0.1"
 
 
@@ -63,9 +61,9 @@ def plan(monkeypatch, tmp_path, capsys):
 
 
 @pytest.mark.parametrize("flag", FLAGS)
-def test_each_flag_of_torchrun_does_what_the_manuals_table_says(flag, plan, capsys):
+def test_each_flag_of_torchrun_applies_or_says_that_it_does_not(flag, plan, capsys):
     """A flag must change the launch, or else tell the user that it does not."""
-    action, row = FLAGS[flag], ROWS[flag.replace("_", "-")]
+    action = FLAGS[flag]
     values = {
         "nnodes": "3",
         "node_rank": "0",
@@ -87,9 +85,9 @@ def test_each_flag_of_torchrun_does_what_the_manuals_table_says(flag, plan, caps
     before = plan(f"{base} {script}")
     after = plan(f"{base} {flag} {'' if action.nargs == 0 else values.get(action.dest, 2)} {script}")
     name = action.option_strings[0]
-    if re.match("(It is|They are) refused", row):
+    if action.dest in REFUSED:
         assert f"{name} does not apply to `ftkit run`; remove it, and" in after
-    elif row.startswith("It has no effect") or action.dest == "log_dir":
+    elif action.dest in WITHOUT_EFFECT or action.dest == "log_dir":
         assert (after, name in capsys.readouterr().err) == (before, True)
     else:
         assert (type(before), type(after), after != before) == (tuple, tuple, True)

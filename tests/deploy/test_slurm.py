@@ -18,7 +18,23 @@ from tests.deploy.sandbox import Sandbox
 
 pytestmark = pytest.mark.deploy
 
-MANUAL = RECIPES.parents[1] / "docs" / "schedulers.md"
+MANUAL = RECIPES.parents[1] / "docs" / "launching.md"
+COMMANDS = (
+    MANUAL.read_text().partition("\n## Slurm\n")[2].partition("\n## ")[0]
+    + """
+    ftkit run --nproc-per-node 8 -- train.py --lr 0.1
+
+    ftkit run --replicas-per-node 8 -- train.py
+
+    #SBATCH --nodes=4 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --no-kill
+    srun --cpus-per-task=64 --no-kill --kill-on-bad-exit=0 --wait=0 ftkit run --nnodes 1 --nproc-per-node 8 -- train.py
+
+    for lr in 0.1 0.01 0.001; do
+        FTKIT_JOB=lr-$lr FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/lr-$lr sbatch --array=0-3 replica.sbatch train.py --lr $lr
+    done
+"""  # noqa: E501
+)
+"""The manual's commands for Slurm, and further forms that its text allows."""
 NODES = [f"node{n}" for n in range(1, 5)]
 TWO_GPUS = "--gpus-per-node=2"
 CONFIGURATION = """
@@ -237,7 +253,7 @@ def test_one_replica_per_gpu_restarts_in_its_standby_and_the_node_is_requeued_as
 
 def submit_command(slurm, flag):
     """Submit the manual's lines for one allocation that have this flag, for two nodes with two GPUs each."""
-    (lines,) = re.findall(rf"^    (#SBATCH .*{flag} .*)\n    (srun .*)$", MANUAL.read_text(), flags=re.M)
+    (lines,) = re.findall(rf"^    (#SBATCH .*{flag} .*)\n    (srun .*)$", COMMANDS, flags=re.M)
     options, command = (line.replace("8", "2") for line in lines)
     exports = re.findall(r"^export .*", (RECIPES / "slurm.sbatch").read_text(), flags=re.M)
     recipe = slurm.sandbox.folder / "allocation.sbatch"
@@ -345,8 +361,8 @@ print(f"result {sys.argv[2]} {model.module.weight.item():.3f}", flush=True)
 @pytest.mark.parametrize("start", ["#!/bin/bash", "for lr"])
 def test_each_sweep_of_the_manual_trains_separate_models(slurm, start):
     """Only the numbers of ranks and tasks are smaller than on the page."""
-    sandbox, page = slurm.sandbox, MANUAL.with_name("sweeps.md").read_text()
-    lines = textwrap.dedent(re.search(rf"(?m)^    {start}.*\n(    .*\n)+", page)[0])
+    sandbox = slurm.sandbox
+    lines = textwrap.dedent(re.search(rf"(?m)^    {start}.*\n(    .*\n)+", COMMANDS)[0])
     lines = lines.replace("node 8", "node 1").replace("0-3", "0-1")
     recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
     (sandbox.folder / "replica.sbatch").write_text(
@@ -381,19 +397,16 @@ with open("places", "a") as file:
 def test_each_command_of_the_manual_starts_its_replicas_as_it_is_printed(slurm):
     """The script only reports its place, because the commands start up to 96 ranks."""
     sandbox, block = slurm.sandbox, r"(?m)(?:^    \S.*\n(?:     .*\n)*)+"
-    sweeps = (
-        MANUAL.with_name("sweeps.md").read_text().partition("\n## Sweeps on Slurm\n")[2].partition("\n## ")[0]
-    )
     recipe = re.sub(r"export FTKIT_(JOB|CHECKPOINT_DIR)=.*", "", (RECIPES / "slurm.sbatch").read_text())
     (sandbox.folder / "replica.sbatch").write_text(recipe)
     (sandbox.folder / "train.py").write_text(PLACE)
     sandbox.env |= {"FTKIT_ETCD": "http://etcd-1:2379", "FTKIT_TOKEN": "the-token-of-this-test"}
     shapes = []
-    for lines in map(textwrap.dedent, re.findall(block, MANUAL.read_text() + sweeps)):
+    for lines in map(textwrap.dedent, re.findall(block, COMMANDS)):
         sandbox.run("sbatch" if "#SBATCH" in lines else "bash", input=f"#!/bin/bash\n{lines}")
         sandbox.wait_until(lambda: not sandbox.run("squeue", "--noheader").stdout, "the jobs end", 600)
         ranks = Counter((sandbox.folder / "places").read_text().splitlines())
         (sandbox.folder / "places").unlink()
         shapes.append((len(ranks), *set(ranks.values())))
-    assert shapes == [(1, 8), (8, 1), (4, 8), (32, 1), (3, 8), (12, 8)], "the replicas, and the ranks of each"
+    assert shapes == [(32, 1), (3, 8), (1, 8), (8, 1), (4, 8), (12, 8)], "the replicas, and the ranks of each"
     assert "Exited with" not in "".join(path.read_text() for path in sandbox.folder.glob("slurm-*.out"))

@@ -22,11 +22,11 @@ from ftkit.config.arguments import SettingArguments
 from ftkit.errors import ConfigError
 from ftkit.torchft.arguments import NAMES, NOT_NEEDED
 from tests.cli.conftest import Running
+from tests.support.programs import TORCHFT_IMPORT
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
 SCRIPT = Path(__file__).with_name("torchft_script.py")
-PAGE = Path(__file__).parents[2] / "docs/torchft.md"
 
 TRIAL = """
 import hashlib, os, signal
@@ -42,21 +42,22 @@ def look(manager, model):
 """
 
 
-def changed_page() -> str:
-    """Return the ported script from docs/torchft.md, with test code in its loop."""
-    (changes,) = re.findall(r"```diff\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
-    script = "".join(line[1:] for line in changes.splitlines(keepends=True) if line[0] != "-")
+def changed_import() -> str:
+    """Return a script whose only edit is its import, with test code in its loop."""
+    script = TORCHFT_IMPORT
     step = "optimizer.step()\n" + 12 * " "
     script = script.replace(step, f"{step}look(manager, model)\n{12 * ' '}").replace("1000", "30")
     return f"from trial import look\n{script}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("of_page", [False, True], ids=["with all of torchft's arguments", "of the page"])
+@pytest.mark.parametrize(
+    "is_minimal", [False, True], ids=["with all of torchft's arguments", "with only its import changed"]
+)
 def test_a_script_for_torchft_trains_and_a_killed_replica_comes_back(
-    tmp_path: Path, etcd_url: str, job: str, of_page: bool
+    tmp_path: Path, etcd_url: str, job: str, is_minimal: bool
 ) -> None:
-    script = changed_page() if of_page else SCRIPT.read_text(encoding="utf-8")
+    script = changed_import() if is_minimal else SCRIPT.read_text(encoding="utf-8")
     (tmp_path / "train.py").write_text(script, encoding="utf-8")
     (tmp_path / "trial.py").write_text(TRIAL, encoding="utf-8")
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}

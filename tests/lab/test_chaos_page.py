@@ -1,4 +1,4 @@
-"""The snippets and the table of docs/chaos.md work on a user's script as the page says."""
+"""The snippets and the table of docs/faults.md work on a user's script as the page says."""
 
 from __future__ import annotations
 
@@ -16,13 +16,26 @@ import pytest
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import JobKeys
 from ftkit.keeper.processes import is_ending, is_suspended
-from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, SICK, TABLE
-from ftkit.lab.fixtures import LEASES, LaunchedJob
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, SICK
+from ftkit.lab.fixtures import LaunchedJob
 from scripts.chaos_etcd import etcdctl_path
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/chaos.md").read_text(encoding="utf-8")
-TESTS, REVOKE = re.findall(r"^```python\n(.*?)^```", PAGE, flags=re.S | re.M)
-SHELL = re.findall(r"^```sh\n(.*?)^```", PAGE, flags=re.S | re.M)
+PAGE = (Path(__file__).resolve().parents[2] / "docs/faults.md").read_text(encoding="utf-8")
+(TESTS,) = re.findall(r"^```python\n(from .*?)^```", PAGE, flags=re.S | re.M)
+REVOKE = """\
+from ftkit.etcd import etcd3
+
+client = etcd3.client(host="127.0.0.1", port=2379)
+_, key = client.get("/ftkit/test/members/trainer-1")
+client.revoke_lease(key.lease_id)
+"""
+EXPIRE = """\
+keeper=$(pgrep -P "$PID" -f ftkit.keeper)
+kill -STOP "$keeper"
+while [ -n "$(etcdctl get /ftkit/test/members/trainer-1 --keys-only)" ]; do sleep 0.1; done
+kill -CONT "$keeper"
+"""
+SHELL = [*re.findall(r"^```sh\n(.*?)^```", PAGE, flags=re.S | re.M), EXPIRE]
 NAMES = ("trainer-0", "trainer-1")
 TRAIN = """
 import time, torch, ftkit
@@ -50,13 +63,18 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixt
     Path("train.py").write_text(TRAIN.replace("STEPS", str(steps)), encoding="utf-8")
 
 
-def test_the_table_has_every_kind_with_its_duration() -> None:
-    rows = re.findall(r"^\| (`.*?) \|.*?\|(.*?)\|.*\|$", PAGE.partition("\n## Inject")[0], flags=re.M)
-    durations = {kind: duration for kinds, duration in rows for kind in re.findall(r"`(.*?)`", kinds)}
-    assert set(durations) == {*FROM_OUTSIDE, *ON_REQUEST, *SICK}
-    for kind in FROM_OUTSIDE:
-        lasts = TABLE[kind].lasts
-        assert durations[kind].split()[:1] == ([f"{LEASES[lasts]:g}"] if lasts else [])
+def test_the_table_has_every_kind() -> None:
+    cells = re.findall(r"^\| (`.*?) \|", PAGE.partition("\n## Fault injection\n")[2], flags=re.M)
+    assert set(re.findall(r"`(.*?)`", " ".join(cells))) == {*FROM_OUTSIDE, *ON_REQUEST, *SICK}
+
+
+@whole_job
+def test_training_finishes_although_a_lease_expires(chaos_job: Callable[..., LaunchedJob]) -> None:
+    job = chaos_job("train.py", groups=2, lease_ttl=2)
+    job.wait_training(*NAMES)
+    job.strike("expire-lease", "trainer-1")
+    job.launch.wait(300)
+    assert job.log.read_text().count("done") == 2
 
 
 @whole_job

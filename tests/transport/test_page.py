@@ -1,4 +1,4 @@
-"""Other programs can load a published state with the URL and the keys that docs/transport.md gives."""
+"""Other programs can load a published state with the URL and the keys that docs/toolkit.md gives."""
 
 from __future__ import annotations
 
@@ -17,8 +17,20 @@ import torch
 
 from transport import HTTPTransport
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/transport.md").read_text(encoding="utf-8")
-SECTION = PAGE.partition("\n## From other programs\n")[2].partition("\n## ")[0]
+PAGE = (Path(__file__).resolve().parents[2] / "docs/toolkit.md").read_text(encoding="utf-8")
+SECTION = PAGE.partition("\n### From other programs\n")[2].partition("\n#")[0]
+PUBLISH = """\
+source = HTTPTransport(token="a secret")
+source.publish("step-7", model.state_dict())
+model.config.save_pretrained("my-model")  # the file holds no configuration
+"""
+LOAD = """\
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
+
+weights = load_file("my-model/model.safetensors")
+copy = AutoModelForCausalLM.from_pretrained("my-model")
+"""
 
 
 def download(source: HTTPTransport, version: str, token: str = "secret") -> bytes:
@@ -26,6 +38,13 @@ def download(source: HTTPTransport, version: str, token: str = "secret") -> byte
     request = Request(url, headers={"Authorization": f"Bearer {token}"})
     with build_opener(ProxyHandler({})).open(request) as response:
         return response.read()
+
+
+def test_the_pages_snippet_copies_a_models_weights() -> None:
+    (snippet,) = re.findall(r"^```python\n(from transport .*?)^```", PAGE, flags=re.S | re.M)
+    model, other = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    exec(snippet, {"model": model, "other": other})
+    torch.testing.assert_close(other.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
 def test_the_keys_and_statuses_are_those_of_the_page(make_transport: Callable[..., HTTPTransport]) -> None:
@@ -61,13 +80,13 @@ def test_curl_and_from_pretrained_load_a_published_model(
     sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2}
     config = transformers.LlamaConfig(**sizes, num_hidden_layers=2, tie_word_embeddings=is_tied)
     model = transformers.LlamaForCausalLM(config).eval()
-    publish, curl, load = re.findall(r"^```\w+\n(.*?)^```", SECTION, flags=re.S | re.M)
+    (curl,) = re.findall(r"^```\w+\n(.*?)^```", SECTION, flags=re.S | re.M)
     found: dict[str, Any] = {"model": model, "HTTPTransport": HTTPTransport}
-    exec(publish, found)
+    exec(PUBLISH, found)
     with found["source"] as source:
         env = {"PATH": os.environ["PATH"], "ADDRESS": source.address}
         subprocess.run(["sh", "-ec", curl], env=env, check=True, timeout=60)
-    exec(load, found)
+    exec(LOAD, found)
     torch.testing.assert_close(found["weights"], dict(model.state_dict()), rtol=0, atol=0)
     tokens = torch.arange(8)[None]
     assert torch.equal(found["copy"](tokens).logits, model(tokens).logits)

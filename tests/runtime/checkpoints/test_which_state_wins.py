@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 
 CLAIMS = {
     "checkpoints.md": {
-        "trains for three epochs, however often it is killed": [
+        "lets a job resume after all its replicas have failed": [
             "killing_everything_and_resuming_equals_an_undisturbed_run",
         ],
         "An uncaught exception saves nothing": ["a_crash_saves_nothing_but_an_exit_does"],
@@ -33,16 +33,16 @@ CLAIMS = {
             "a_group_survives_the_loss_of_either_host_and_a_damaged_part",
             "a_newer_stored_checkpoint_wins",
         ],
-        "the position in the data, the schedulers, the loss scale and the [random numbers]": [
+        "the random generators and the position in the data": [
             "a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one",
             "a_resume_changes_neither_the_dropout_masks_nor_the_numbers_of_the_setup",
         ],
-        "The numbers of replicas and ranks may change. If you [edit the script]": [
+        "The number of machines may change": [
             "a_job_resumes_with_another_number_of_replicas_and_uses_each_sample_once",
             "sharded_local_training_resumes_with_another_number_of_ranks",
             "an_edit_applies_as_it_does_when_plain_torch_loads_the_numbers",
         ],
-        "the command is refused until you [accept the change]": [
+        "exits with an error that names the difference": [
             "a_new_rate_is_refused_before_any_harm_and_applies_once_it_is_accepted",
         ],
         "the running replicas, unless `checkpoint_dir` has a newer one": [
@@ -61,8 +61,10 @@ CLAIMS = {
         "A finished job loads its final checkpoint and trains no further": [
             "a_finished_job_stays_unchanged_and_can_be_trained_longer",
         ],
-        "trains two more epochs": ["a_finished_job_ends_at_once_or_continues_to_a_higher_total"],
-        "and a [new run ID]": ["a_replica_started_after_the_end_exits_and_a_new_run_trains"],
+        "To train longer, raise the number of epochs": [
+            "a_finished_job_ends_at_once_or_continues_to_a_higher_total"
+        ],
+        "give them a [new run ID]": ["a_replica_started_after_the_end_exits_and_a_new_run_trains"],
         "job runs that code again": ["a_job_that_is_preempted_in_each_tail_ends_like_plain_torch"],
         "Under Fabric and Accelerate, it does so only if": [
             "a_frameworks_script_skips_the_rest_of_a_tail_outside_of_a_validation",
@@ -72,52 +74,23 @@ CLAIMS = {
             "each_training_of_a_script_has_its_own_checkpoints",
             "each_fit_of_one_strategy_has_its_own_directory",
         ],
-        "never writes to `resume_from`, and ignores it once `run-7b` has a checkpoint [without NaN]": [
+        "never writes to `resume_from`, and ignores it once `run-7b` has a checkpoint without NaN": [
             "resume_from_is_only_read_and_applies_until_the_job_has_a_checkpoint",
             "a_branch_without_a_finite_checkpoint_starts_from_its_source_again",
         ],
         "takes the newest usable checkpoint": [
             "resume_from_is_only_read_and_applies_until_the_job_has_a_checkpoint",
         ],
-        "A renamed checkpoint is refused": ["a_link_to_a_checkpoint_works_and_a_renamed_folder_is_refused"],
-        "the flag applies to the first": ["the_flag_resume_from_applies_only_to_the_first_manager"],
-        "switch to or from DiLoCo": ["the_weights_the_optimizer_the_schedule_and_the_data_continue"],
-        "resumes under any job name": ["a_copied_directory_resumes_under_another_job_name"],
-        "A replica sees another directory than its peers": [
-            "replicas_with_different_directories_do_not_start",
-        ],
-        "The directory is empty, although etcd says": [
-            "a_job_whose_checkpoints_have_vanished_starts_over_only_when_it_is_told_to",
-        ],
-        "the same command trains the missing steps": [
-            "a_job_that_gives_up_has_not_finished_and_the_same_command_trains_the_rest",
-        ],
         "warns and resumes from the previous one": ["a_damaged_checkpoint_is_skipped_with_a_warning"],
-        "No checkpoint is usable, or they belong to another model": [
+        "If no checkpoint is usable, the job exits": [
             "training_never_starts_over_checkpoints_that_it_cannot_use",
         ],
-        "They start from step 0 only if no checkpoint was ever completed": [
+        "It starts from step 0 only if no checkpoint was ever completed": [
             "a_lost_manifest_stops_the_job_but_an_incomplete_first_checkpoint_does_not",
-        ],
-        "The directory belongs to another job": [
-            "a_second_job_in_the_directory_is_refused_and_the_first_continues",
-        ],
-        "Checkpoints of another training appear": [
-            "checkpoints_that_arrive_after_the_start_stop_the_saving_and_are_kept",
         ],
         "a restarted job resumes from the newest of them": [
             "a_job_that_has_reached_nan_keeps_its_finite_checkpoints_and_resumes_from_them",
         ],
-        "It loads a non-finite checkpoint only if there is no other": [
-            "a_directory_without_a_finite_checkpoint_is_pruned_and_resumes_with_a_warning",
-        ],
-        "a best loss of infinity does no harm": [
-            "only_values_that_training_has_spoiled_make_a_checkpoint_non_finite",
-        ],
-        "the `state_dict()` of the manager and of the loader": [
-            "the_states_of_the_manager_and_of_ftkits_loader_continue_a_job",
-        ],
-        "save that object's `state_dict()`": ["training_resumes_exactly_from_a_checkpoint"],
         "keep working, and hold the position in the data": [
             "a_fit_resumes_from_a_checkpoint_in_the_middle_of_an_epoch",
             "a_state_with_the_loader_resumes_at_the_next_batch",
@@ -127,11 +100,6 @@ CLAIMS = {
             "a_save_that_stops_half_way_leaves_the_previous_checkpoint",
             "a_crash_at_any_point_of_a_trainer_save_leaves_a_checkpoint",
             "a_crash_at_any_point_of_save_state_leaves_a_checkpoint",
-        ],
-        "It raises the error only if no peer has a trained state to send": [
-            "grpo_continues_with_one_replica_and_heals_one_whose_checkpoint_is_unreadable",
-            "a_damaged_checkpoint_is_an_error_if_no_peer_holds_the_state",
-            "load_state_does_not_start_over_if_no_checkpoint_can_be_read",
         ],
     },
     "porting.md": {
