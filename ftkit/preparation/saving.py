@@ -6,7 +6,7 @@ and records that path in its files, so it writes in place, inside `unfinished`.
 A mounted bucket may be unable to rename anything or to change a file's metadata. This module therefore marks
 a state by creating a file, and copies the bytes of a file that it cannot rename.
 
-docs/checkpoints.md lists the cases in which a crash can still damage a checkpoint.
+docs/limits.md lists the cases in which a crash can still damage a checkpoint.
 """
 
 from __future__ import annotations
