@@ -1,7 +1,8 @@
 """The complete programs of the last release's manual and examples still run, with the commands given there.
 
 `released/programs` holds them unchanged, as in commit 62e865c2. The expected results are those of that
-release. The programs that need Ray, torchtitan or NVIDIA's launcher are left out.
+release. The examples for Ray, torchtitan and NVIDIA's launcher have the same behavior as in that release, so
+their own tests cover them.
 """
 
 import os

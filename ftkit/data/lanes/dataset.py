@@ -41,8 +41,8 @@ class Lanes(IterableDataset[object]):
     count. With a planned batch, a rank without a lane shares another rank's, so that the steps stay full. If
     that needs a replay of more than 128 batches, the rank first runs such copies for a while.
 
-    **A resume** may change the numbers of replicas and workers. It may also change the batch size, unless
-    several ranks read the same lane.
+    **A resume** may change the number of replicas, and with the shrinking batch that of the workers. It may
+    also change the batch size, unless several ranks read the same lane.
 
     Lanes cannot be combined with `skip`, `take`, `with_epoch`, `split_batches` or a wrapper around the
     loader.
