@@ -197,7 +197,6 @@ def test_the_tutorials_scripts_train_as_their_originals_through_faults(loop: str
     (tmp_path / "train_ddp.py").write_text(original)
     (tmp_path / "train.py").write_text(tutorial(loop))
     output = follow(TUTORIAL, "ftkit check-port", tmp_path, 390)
-    print(output)
     if loop == "epochs":
         assert set(snippets(TUTORIAL, "text")[0].splitlines()) <= set(output.splitlines())
 
