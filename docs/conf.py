@@ -69,6 +69,7 @@ CONTRIBUTING
 TESTING
 RELEASING
 ARCHITECTURE
+scripts/bench/README
 docs/internals/step
 docs/internals/membership
 docs/internals/state
@@ -86,6 +87,7 @@ project = "ftkit"
 copyright = "The ftkit developers"
 root_doc = "README"
 include_patterns = ["*.md", "changelog/*.md", "docs/*.md", "docs/internals/*.md", "docs/*.rst"]
+include_patterns += ["scripts/bench/README.md"]
 exclude_patterns = [".*", "build", "dist", "ftkit-demo*"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinxcontrib.mermaid"]
