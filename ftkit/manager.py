@@ -80,14 +80,14 @@ def _removed(name: str, successor: str) -> property:
 class Manager:
     """The object through which a training process takes part in a fault-tolerant job.
 
-    Each process (rank) creates one manager. A replica group is a set of ranks that join and fail together.
-    They either shard one model, or each holds a copy of it. If they hold copies, ftkit's averages, sums and
+    Each process (rank) creates one manager. A replica is a set of ranks that join and fail together. They
+    either shard one model, or each holds a copy of it. If they hold copies, ftkit's averages, sums and
     gathers take one value from each rank, as if each rank were a replica.
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
         load_state_dict: a function that loads the result of a peer's `state_dict` callback. Both callbacks
-            run between steps on the training thread, and may use collectives within the replica group. With
+            run between steps on the training thread, and may use collectives within the replica. With
             LocalSGD or DiLoCo, the callbacks handle only the state other than the model, and a joining
             replica receives that state from one peer.
         state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
@@ -98,9 +98,9 @@ class Manager:
         config: the values that define this experiment, as a mapping, a dataclass, an `argparse.Namespace` or
             Hydra's configuration. ftkit refuses to resume from a checkpoint that was written with other
             values, or with other options of the optimizers. Without `config`, ftkit compares the command line
-            instead. See docs/sweeps.md.
+            instead. See docs/checkpoints.md.
         config_exclude_keys: the keys of `config` that may differ, such as `run_name` or `logging.dir`.
-        min_replicas: the minimum number of replica groups for a step.
+        min_replicas: the minimum number of replicas for a step.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
         user_data: a few strings that the other members can read with the method `user_data`.
@@ -155,7 +155,7 @@ class Manager:
             raise ConfigError("`state_dict` and `load_state_dict` must be functions; pass objects as `state`")
         objects = {} if state is None else check_objects(state)
         self.replica_id = self.settings.replica_id
-        """The name of this replica group."""
+        """The name of this replica."""
         own = None if isinstance(transport, str) else transport
         self._user_data = dict(user_data or {})
         self._engine = Engine(self.settings, pg, own, self._user_data, declaration)
@@ -176,34 +176,22 @@ class Manager:
 
         Use it in place of `range(number)`. `number` is the job's total, so a second loop continues the count.
         If the script has loaded a checkpoint of its own, pass the epoch at which to continue as `start`.
-        docs/loops.md has a table of what a failed step undoes and repeats in each form of loop.
+        docs/planned-batch.md says what a failed step undoes.
 
-        **The code before the data loop** also runs on a replica that joins or resumes in the middle of an
-        epoch. The state that this replica has received already contains the effects of that code, so ftkit
-        keeps them from applying twice:
-
-        * It ignores `add_param_group` there, and undoes other changes to the state. For that it copies the
-          state to host memory, and the peers may have to wait for the copy.
-        * It copies at most 2 GiB. If the code changes one of the largest tensors of a larger state, ftkit can
-          only warn.
-        * It does not undo changes that follow a `next(iter(loader))` in that code.
+        A replica that joins or resumes in the middle of an epoch also runs the code before the data loop.
+        ftkit undoes its changes to the state, except those that follow a `next(iter(loader))`. For that it
+        copies up to 2 GiB to host memory, and the peers may have to wait for the copy.
 
         That code may draw random numbers, such as a recommender's negative samples. A resumed job draws the
         same ones as an uninterrupted job. A replica that joins draws the same ones as its peers if all have
         the same seed, and otherwise new ones.
 
-        **The code after the data loop** takes effect once per epoch, also across restarts and resumes. After
-        a resume at the end of an epoch, the data loop first runs for one uncommitted batch, so that variables
-        such as `loss` exist. If the script has left the data loop with `break`, a checkpoint from the code
-        after it resumes inside the data loop.
+        The code after the data loop takes effect once per epoch. If the script has left the data loop with
+        `break`, a checkpoint from the code after it resumes inside the data loop.
 
-        **Schedulers.** If absent replicas shrink the batch, an epoch still ends after `len(loader)` steps,
-        so a schedule stays right. A loader without a length, such as one over `ftkit.Lanes`, takes more steps
-        instead. ftkit then warns, and stops only the prepared schedulers with `total_steps` at their end.
-
-        **Leaving the loop early.** A joining replica may break out of this loop, or out of `steps`, in an
-        iteration that was not committed, while its peers train on. ftkit then makes it fail as soon as it
-        runs or saves a model, asks for the writer, or exits. Its launcher restarts it.
+        A joining replica may break out of this loop, or out of `steps`, in an iteration that was not
+        committed, while its peers train on. ftkit then makes it fail as soon as it runs or saves a model,
+        asks for the writer, or exits. Its launcher restarts it.
         """
         if start > self._loops.script.epoch:
             self._loops.move_to({"epoch": start})
@@ -215,7 +203,7 @@ class Manager:
         """Join the job, and yield the number of each step until `number` steps are committed.
 
         Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the same number is
-        yielded again; docs/loops.md has a table of what is undone. `start` is the first step of a new job,
+        yielded again; docs/planned-batch.md says what is undone. `start` is the first step of a new job,
         for a script that has loaded a checkpoint of its own. A body that makes several steps is refused,
         unless `count="updates"` says that `number` counts them all.
 
@@ -252,7 +240,7 @@ class Manager:
         rehearse (see `join`), because a rehearsal would give it an outdated number.
 
         Raises:
-            Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
+            Left: this replica was drained or has received SIGTERM; it is a SystemExit with code 0.
             QuorumTimeout: no quorum formed within `quorum_timeout`.
             StepFailed: the step failed more than `max_retries` times in a row.
             StateDiffers: this replica diverged from its peers twice in a row.
@@ -268,15 +256,14 @@ class Manager:
         no effect. It raises the same errors as `start_step`. The replica does not rehearse, so the script may
         compute its position from the state.
 
-        A rehearsal is a trial step that a joining replica runs alone, on a copy of a peer's state, before it
-        joins (docs/joining.md). A replica does not rehearse in these cases:
+        A replica does not rehearse (docs/faults.md#joining) in these cases:
 
         * The script enters the job through this method, `start_step` or `average_metrics`. It may keep the
           step number that it reads then, which would be outdated after a rehearsal. To rehearse, enter the
           job through `epochs`, `steps`, a loader, `zero_grad()` or a framework. If your script keeps the
           first step number that it gets from one of those, set `rehearse=False`.
         * The job cannot train without this replica, and is waiting for it.
-        * The replica has no copy of the state. It makes none if the groups shard the model differently, if
+        * The replica has no copy of the state. It makes none if the replicas shard the model differently, if
           the job has a custom transport, or if the peer is busy, for example with an evaluation.
 
         The job moves on during a rehearsal. If it begins another epoch, the rehearsing replica runs the rest
@@ -328,9 +315,9 @@ class Manager:
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
-        If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
-        group, call it on every rank with `by_all_ranks=True`. Without that argument, rank 0 of each group
-        averages only with rank 0 of the other groups, and so on. Such a call also returns the numbers
+        If the ranks of a replica hold copies of the model, all of them must call this method. In a sharded
+        replica, call it on every rank with `by_all_ranks=True`. Without that argument, rank 0 of each replica
+        averages only with rank 0 of the other replicas, and so on. Such a call also returns the numbers
         unaveraged if a replica fails between steps.
 
         If one replica waits in this call while another waits in a different collective, ftkit warns and
@@ -380,8 +367,8 @@ class Manager:
         * A replica has died during the call, and the other peers have already gone on. ftkit then warns.
 
         To be safe in those cases, keep the result in a dict in `state`, so that ftkit replaces it with the
-        job's value. If the value decides which collectives a sharded group runs, also broadcast it within
-        that group, so that its ranks always agree.
+        job's value. If the value decides which collectives a sharded replica runs, also broadcast it within
+        that replica, so that its ranks always agree.
 
         Raises:
             ConfigError: the chosen value is too large, or would need pickle. All ranks raise this error.
@@ -582,7 +569,7 @@ class Manager:
         return self._engine.step.rank.held
 
     def members(self) -> tuple[str, ...]:
-        """Return the names of the replica groups in the current step, in the order of their ranks.
+        """Return the names of the replicas in the current step, in the order of their ranks.
 
         Raises:
             FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
@@ -593,20 +580,20 @@ class Manager:
     def user_data(self) -> dict[str, dict[str, str]]:
         """Return what each of the `members` has passed as `user_data`, by its name.
 
-        The data of a group is that of its rank 0. The result is empty while this replica rehearses, because
+        The data of a replica is that of its rank 0. The result is empty while this replica rehearses, because
         it has not met its peers yet; see `iteration_counts`.
         """
         found = self._standing.user_data()
         return {self.replica_id: dict(self._user_data)} if self.settings.alone else found
 
     def num_participants(self) -> int:
-        """Return how many replica groups contribute to the current step."""
+        """Return how many replicas contribute to the current step."""
         self._standing.need_quorum()
         self._engine.step.passes.planned.note_divisor()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:
-        """Return the number of replica groups to assume when computing epoch lengths and schedules.
+        """Return the number of replicas to assume when computing epoch lengths and schedules.
 
         The number follows from `planned_world_size`, or else from `expected_replicas`. It is the same on all
         members, does not change when replicas join or leave, and is available before the first step.
@@ -618,19 +605,19 @@ class Manager:
         """The number of ranks in all planned replicas; it replaces `dist.get_world_size()`.
 
         No fault changes it, so use it for learning rates and budgets. As under torchrun, it also counts ranks
-        that share a batch. It assumes that all groups are as large as this one.
+        that share a batch. It assumes that all replicas are as large as this one.
         """
         self._engine.world_size_check.note_request()
         return self.planned_replicas() * self.settings.group_world_size
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank among the groups in the current step."""
+        """Return this replica's rank among those in the current step."""
         return self._standing.participating_rank()
 
     def data_parallel_rank(self) -> int:
         """Return the index of this rank's copy of the model in the current step; it replaces DDP's rank.
 
-        If the ranks of a group shard one model, the result is `participating_rank()`.
+        If the ranks of a replica shard one model, the result is `participating_rank()`.
         """
         return self._standing.place()[0]
 
@@ -639,9 +626,9 @@ class Manager:
         return self._standing.place()[1]
 
     def is_participating(self) -> bool:
-        """Return whether this replica group is currently one of the groups that train together.
+        """Return whether this replica is currently among those that train together.
 
-        Only those groups contribute gradients to a step.
+        Only those replicas contribute gradients to a step.
         """
         return self._engine.step.rank.plan is not None
 
@@ -680,11 +667,11 @@ class Manager:
         return is_chosen and not self._standing.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
-        """Return whether this replica group is the one that should write checkpoints.
+        """Return whether this replica is the one that should write checkpoints.
 
-        Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
-        the group. It is valid after a committed step, until the next `zero_grad`. If the writer dies, another
-        group takes over, provided that all its ranks make the same calls of this method.
+        Use this when all ranks of a replica write a checkpoint together. The result is the same on all ranks
+        of the replica. It is valid after a committed step, until the next `zero_grad`. If the writer dies,
+        another replica takes over, provided that all its ranks make the same calls of this method.
         """
         if self.settings.group_world_size == 1:
             return self.is_checkpoint_writer()
@@ -701,9 +688,9 @@ class Manager:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
 
         Call this after the model is built. The seed depends only on `base`, the `replica_id` and the rank
-        within the group, so it is the same in every run. For numbers that must be equal on all replicas, use
-        a separate generator. With a planned batch, ftkit seeds each batch itself, and `base` only sets the
-        job's seed.
+        within the replica, so it is the same in every run. For numbers that must be equal on all replicas,
+        use a separate generator. With a planned batch, ftkit seeds each batch itself, and `base` only sets
+        the job's seed.
 
         **Restarts.** With a constant `base`, a restarted replica repeats its earlier random numbers. To avoid
         that, call `manager.seed(base + manager.start_step())`. That call also replaces the generators that a
@@ -803,10 +790,8 @@ class Manager:
         If the rest of the epoch then changes a scheduler or a dict in `state`, or if the script has left the
         data loop with `break`, ftkit writes the checkpoint again when the epoch has ended.
 
-        **Saving at an exit.** ftkit also writes a checkpoint when the script exits through `sys.exit` with
-        the code 0, 75 or 143. Another code means a failure, so ftkit does not save. However, ftkit can see
-        the code only in some places, such as inside `with manager:` or a `Trainer`. Elsewhere it saves after
-        any `sys.exit`. It then keeps all older checkpoints, and warns when the job resumes from the new one.
+        **Saving at an exit.** ftkit also writes a checkpoint after `sys.exit` with the code 0, 75 or 143.
+        Outside of `with manager:` or a `Trainer`, it may not see the code, and saves after any `sys.exit`.
 
         **The directory.** A job deletes only its own earlier checkpoints, and those of the runs from which it
         has resumed. After a kill, the next start may watch the directory for five seconds, to confirm that no
@@ -890,9 +875,9 @@ class Manager:
 
         This method is idempotent, and is called at the end of a `with` block.
 
-        The group that writes checkpoints also records that training has finished, provided that no exception
-        is being handled. If a replica with the same `run_id` restarts later, it sees that record and exits
-        instead of training again.
+        The replica that writes checkpoints also records that training has finished, provided that no
+        exception is being handled. If a replica with the same `run_id` restarts later, it sees that record
+        and exits instead of training again.
 
         Reaching the end of the script has the same effect as this call. `sys.exit()` has that effect only
         after a loop over `epochs`, `steps` or an `ftkit.DataLoader` has ended.
@@ -901,11 +886,10 @@ class Manager:
         replica that was started by hand also ignores it if its script has loaded a checkpoint of the final
         step.
 
-        **Failures after the loop.** If the writer fails after its loop, for example while it saves the model,
-        its restart runs that code again with the final state. Under `ftkit launch` and `ftkit run`, up to two
-        peers therefore wait in this method until the writer has called it too. If neither a peer nor a
-        checkpoint has the final state, the restart raises `FailedAfterTraining`. For that, ftkit must know
-        that the loop had ended. In a job with a single replica, it knows that only in these cases:
+        **Failures after the loop.** If the writer fails after its loop, its restart runs that code again with
+        the final state. Under ftkit's launchers, up to two peers therefore wait in this method until the
+        writer has called it too. In a job with a single replica, ftkit knows that the loop had ended only in
+        these cases:
 
         * A loop over `epochs`, `steps` or an `ftkit.DataLoader` has run to its end.
         * The script has left `epochs` or `steps` with `break`, and has then called `is_checkpoint_writer()`.
@@ -944,7 +928,7 @@ class Manager:
         script then continues after the `with` block.
 
         Raises:
-            GroupOver: the script failed because another rank of this group has exited.
+            GroupOver: the script failed because another rank of this replica has exited.
         """
         self.shutdown()
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):

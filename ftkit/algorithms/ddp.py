@@ -33,7 +33,7 @@ class MissingAttribute(ConfigError, AttributeError):
 
 
 class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
-    """A replacement for torch's DDP that averages over the replica groups of the current quorum.
+    """A replacement for torch's DDP that averages over the replicas of the current quorum.
 
     A forward pass in training mode starts the step. If a step fails, `.grad` keeps this replica's own
     gradients, and `ftkit.Optimizer` skips the update.
@@ -42,7 +42,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     Buffers are broadcast from the first replica, and `SyncBatchNorm` layers synchronize over the replicas.
     The wrapper does not broadcast the model when it is created: replicas receive the state when they join.
-    docs/options.md lists the arguments and methods of torch's DDP that are refused or behave differently.
+    docs/limits.md lists the differences from torch's DDP.
 
     Args:
         manager: the manager of this replica.

@@ -1,4 +1,4 @@
-"""Make wrong ports: break one rule of docs/first-script.md in a right port that the generator has rendered.
+"""Make wrong ports: break one rule of docs/tutorial.md in a right port that the generator has rendered.
 
 A mistake is a list of edits to the port's source. It applies to each front end for which it has edits.
 """
@@ -19,7 +19,8 @@ Edits = tuple[tuple[str, str], ...]
 class Mistake:
     name: str
     rule: int
-    """The number of the rule in the tutorial."""
+    """What the rule concerns: 1 `prepare`, 2 the loop's counters, 3 the state, 4 the rank, 5 the writer,
+    6 common decisions, 7 failed steps."""
     script: str
     """The right port in which the mistake is made; see `SCRIPTS`."""
     advice: str

@@ -1,4 +1,4 @@
-"""Short runs of scripts/chaos.py on a real job. `make chaos` runs the long versions."""
+"""Short runs of scripts/chaos.py on a real job. `make nightly-chaos` runs the long versions."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_plan_can_be_printed_without_running_it() -> None:
     one, two = chaos("--plan", "--seed", 7), chaos("--plan", "--seed", 7)
     assert one.returncode == 0, one.stderr
     assert one.stdout == two.stdout
-    assert " group " in one.stdout
+    assert " replica " in one.stdout
     assert "kill-in-vote" in chaos("--kinds").stdout
 
 
@@ -127,7 +127,8 @@ def test_the_soak_runs_both_kinds_of_batch_with_the_default_settings(monkeypatch
         "make",
         "--dry-run",
         "--no-print-directory",
-        "soak",
+        "nightly-soak-shrinking",
+        "nightly-soak-planned",
         "--old-file=.venv/.installed",
         "VENV=.venv",
         "ARGS=",

@@ -37,8 +37,8 @@ _ORDER = (
 )
 _PLACE = "the samples are assigned to the replicas that are alive in each step; remove this argument"
 _SIZED_EARLY = (
-    "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
-    "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
+    "len(loader) was read before it was known whether the ranks of this replica hold copies of the model, "
+    "and was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
 )
 _ENDLESS = (
     "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
@@ -132,30 +132,21 @@ class DataLoader:
     after `len(loader)` steps at the latest, and the next epoch begins with the samples that it has left.
 
     **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
-    `MicroBatches` of a whole step. The last step of the data may have fewer batches::
-
-        loader = DataLoader(manager, dataset, 16, accumulate=4)
-        for batches in loader:
-            optimizer.zero_grad()
-            for batch in batches:
-                (model(batch).mean() * loader.loss_scale).backward()
-            optimizer.step()
+    `MicroBatches` of a whole step. Multiply each batch's loss by `loss_scale`. The last step of the data may
+    have fewer batches.
 
     Run a backward pass for each batch, or ftkit treats the batch as left out (see below). You may instead
     combine several batches into one backward pass, if you do so in every step and use `accumulate`. Without
     `accumulate`, you can accumulate by hand: draw several batches, and use `no_sync()`.
 
     With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
-    With fewer replicas, each replica takes more batches. If a replica dies, the survivors repeat the step
-    with all of the step's samples. The learning rate therefore needs no adjustment, and the weights equal
-    those of a run without faults, up to rounding. That does not hold with dropout, random augmentation or
-    BatchNorm, whose results depend on which replica takes a sample.
+    Dropout, random augmentation and BatchNorm still depend on which replica takes a sample.
 
     **Left-out batches.** A script may catch an exception on one replica and continue with the next batch. All
     replicas then repeat the step with the same samples. If a replica leaves out a batch three times in a row,
     the batch is skipped permanently. A batch is also skipped if the script calls `skip()`, or if the dataset
     raises an exception for it. `num_skipped` counts the skipped samples. If one rank leaves out a batch, all
-    ranks of its replica group must do so.
+    ranks of its replica must do so.
 
     If a sample cannot be loaded, its exception ends a `for` loop, but a script that calls `next()` can catch
     it. To leave out a batch with a non-finite loss, check the loss before `backward()`. A replica that fails
@@ -195,9 +186,9 @@ class DataLoader:
         timeout: seconds to wait for a worker; 0 means no limit.
         worker_init_fn: called with the worker's number when it starts.
         multiprocessing_context: how workers are started, as in torch.
-        group_rank: this rank's index among the ranks that split the batch of a replica group.
-        group_world_size: how many ranks of a replica group split its batch. By default, ranks that hold
-            copies of the model get their own samples, and ranks that shard it get the same samples.
+        group_rank: this rank's index among the ranks that split the batch of a replica.
+        group_world_size: how many ranks of a replica split its batch. By default, ranks that hold copies of
+            the model get their own samples, and ranks that shard it get the same samples.
         mesh: replaces `group_rank` and `group_world_size`: the mesh whose ranks split the batch, such as
             `mesh["dp"]`. Ranks in other dimensions, such as tensor parallelism, read the same samples.
         name: distinguishes the loaders of one job.
@@ -480,7 +471,7 @@ class DataLoader:
         number of samples that this replica takes in the step.
 
         With one batch per step, the factor is 1.0. The exception is the last batch of the data, which the
-        ranks of a group may split unevenly.
+        ranks of a replica may split unevenly.
         """
         return self._loss_scale
 
