@@ -1,4 +1,4 @@
-"""Define the tables of docs/benchmarks.md: the command of each row, and the results that its cells show."""
+"""Define the tables of the benchmarks: the command of each row, and the results that its cells show."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ class Table(NamedTuple):
     """A table. `columns` maps each heading to a format string for a row's results."""
 
     command: str
+    mode: str
+    """The end of the caption's sentence "ftkit ran ...". It says whether the job had a plan."""
     first: str
     columns: dict[str, str]
     rows: dict[str, Row]
@@ -96,6 +98,12 @@ def _restarting(system: str, restart_s: int) -> Callable[[Any], Any]:
     )
 
 
+def _systems_with_restart(restart_s: int) -> Callable[[Any], Any]:
+    return lambda results: {
+        label: _restarting(system, restart_s)(results) for system, label in _MODELLED.items()
+    }
+
+
 def _ranged(name: str, digits: int = 2) -> str:
     """Return the format string for a result that holds a median, a minimum and a maximum."""
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
@@ -131,19 +139,27 @@ _PARTS = {
     "Idle passes, s": "idle_s",
     "Total, s": "total_s",
 }
+_CALCULATE = "python scripts/trace_model.py calculate build/p3-trace.csv"
+_RESTARTS_S = (5, 15, 60)
+_MODELS = "python -m scripts.bench models --pairs 10"
+_ARCHITECTURES = {
+    f"{model}/{system}": Row(system, f"--model {model}", _where("rows", "system", system))
+    for model in ("distilgpt2", "lora", "moe")
+    for system in ("ftkit", "torchft")
+}
+_SHRINKING = "with the shrinking batch, `planned_batch=False`"
+_AS_IN_ROWS = "with a plan, except where a row says that the batch shrinks"
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
 
 TABLES = {
     "loss": Table(
         "python scripts/loss_curve.py --trace build/p3-trace.csv --seeds 1 --plot docs/site/loss.svg",
+        _AS_IN_ROWS,
         "Run",
         {
-            "Mean replicas": "{replicas:.1f}",
             "Samples": "{samples:,}",
             "Machine time, in passes": "{passes:,}",
             "Loss after all steps": "{loss[0]:.3f}",
-            "Difference from the undisturbed run": "{difference[0]:.3f}",
-            "Steps that the undisturbed run needs for this loss": "{steps_to_loss[0]:.0f}",
             "Loss after equal samples": "{loss_at_equal_samples[0]:.3f}",
         },
         {
@@ -157,10 +173,11 @@ TABLES = {
         },
     ),
     "trace": Table(
-        _WITH_ALL, "System", _TOTALS, {name: Row(name, "", _of_trace(name)) for name in _REPLAYED}
+        _WITH_ALL, _SHRINKING, "System", _TOTALS, {name: Row(name, "", _of_trace(name)) for name in _REPLAYED}
     ),
     "plans": Table(
         _WITH_ALL,
+        _AS_IN_ROWS,
         "System",
         {
             "Time lost in faults, s": "{lost_s:,.0f}",
@@ -172,23 +189,32 @@ TABLES = {
         {name: Row(label, pick=_of_plan(name)) for name, label in _PLANS.items()},
     ),
     "separate": Table(
-        "python scripts/trace_model.py calculate build/p3-trace.csv",
-        "Calculated",
+        _CALCULATE,
+        "with a plan of 8 batches per machine",
+        "Restart",
         {
-            **{head: f"{{{name}:,.0f}}" for head, name in _PARTS.items()},
-            "Total over torchrun's": "{over_torchrun:.2f}",
-            "The same without idle passes": "{without_idle_over_torchrun:.2f}",
+            **{f"{label}, s": f"{{{label}[total_s]:,.0f}}" for label in _MODELLED.values()},
+            "ftkit over torchrun": "{ftkit[over_torchrun]:.2f}",
+            "The same without idle passes": "{ftkit[without_idle_over_torchrun]:.2f}",
         },
+        {f"{seconds}": Row(f"{seconds} s", pick=_systems_with_restart(seconds)) for seconds in _RESTARTS_S},
+    ),
+    "calculated": Table(
+        _CALCULATE,
+        "with a plan of 8 batches per machine",
+        "Calculated",
+        {head: f"{{{name}:,.0f}}" for head, name in _PARTS.items() if name != "total_s"},
         {
             f"{restart_s}/{name}": Row(
                 f"{label}, restarts of {restart_s} s", "", _restarting(name, restart_s)
             )
-            for restart_s in (5, 15, 60)
+            for restart_s in _RESTARTS_S
             for name, label in _MODELLED.items()
         },
     ),
     "checked": Table(
         "python scripts/trace_model.py check build/piece.csv --nodes 5",
+        "with a plan of 8 batches per machine",
         "Calculated / measured",
         {
             **{head: f"{{calculated_{name}:,.0f}} / {{{name}:,.0f}}" for head, name in _PARTS.items()},
@@ -198,6 +224,7 @@ TABLES = {
     ),
     "parts": Table(
         "python scripts/parts.py",
+        "with a plan of 8 batches per replica",
         "Model",
         {
             "Step of torch, ms": "{torch_step_ms:,.0f}",
@@ -209,8 +236,24 @@ TABLES = {
             "part": Row("24 small blocks on one replica", "part"),
         },
     ),
+    "uneven": Table(
+        "python scripts/parts.py uneven --pairs 3",
+        "with a plan of 4 batches per replica",
+        "System",
+        {"Mean step, ms": "{step_ms:,}", "Over DDP's": _ranged("over_ddp")},
+        {
+            way: Row(label, pick=_where("rows", "way", way))
+            for way, label in {
+                "ddp": "DDP",
+                "sorted_ddp": "DDP with a sorting sampler",
+                "undealt": "ftkit",
+                "dealt": "ftkit with `lengths`",
+            }.items()
+        },
+    ),
     "causes": Table(
         _WITH_ALL,
+        _SHRINKING,
         "System",
         {
             "Setup, s": "{setup_s:,.0f}",
@@ -225,12 +268,14 @@ TABLES = {
     ),
     "link": Table(
         f"{_OF_KILLS} --systems ftkit,torchft --state-mib 4 --transfer-ms 1000",
+        _SHRINKING,
         "System",
         _TOTALS,
         {name: Row(name, pick=_of_trace(name)) for name in ("ftkit", "torchft")},
     ),
     "faults": Table(
         f"{_REPLAY} --undisturbed 2",
+        _SHRINKING,
         "Case",
         {"Time lost, s": "{lost_s:,.0f}"},
         {
@@ -252,6 +297,7 @@ TABLES = {
     ),
     "kills": Table(
         f"{_GOODPUT} --failure both --kills 6 --kill-every 60 --undisturbed 8 --systems {','.join(_KILLED)}",
+        "with a plan of one batch per replica",
         "System",
         {
             "Mean time lost in a kill, s": "{lost_s:.2f}",
@@ -265,6 +311,7 @@ TABLES = {
     ),
     "group": Table(
         f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
+        "without a plan, `planned_batch=False`",
         "System",
         {
             "Step, ms": "{step_ms}",
@@ -285,27 +332,33 @@ TABLES = {
         },
     ),
     "models": Table(
-        "python -m scripts.bench models --pairs 10",
+        _MODELS,
+        "with a plan of one batch per replica",
+        "System",
+        {
+            "Step over DDP's": _ranged("step_over_ddp"),
+            "Memory over DDP's": "{peak_over_ddp:.2f}",
+            "Batches lost in a join": "{join_lost_batches[0]:.1f}",
+        },
+        _ARCHITECTURES,
+    ),
+    "joins": Table(
+        _MODELS,
+        "with a plan of one batch per replica",
         "System",
         {
             "DDP": "{ddp_step_ms:,} ms, {ddp_peak_mib:,} MiB",
-            "Step": _ranged("step_over_ddp"),
             "CPU time": _ranged("cpu_over_ddp"),
-            "Memory": "{peak_over_ddp:.2f}",
             "Memory in joins": "{peak_in_joins_over_ddp:.2f}",
             "Kill": _ranged("kill_over_usual", 1),
             "Join": _ranged("join_over_usual", 1),
-            "Batches lost in a join": _ranged("join_lost_batches", 1),
             "Time to contribute, s": "{contributes_after_s[0]:.1f}",
         },
-        {
-            f"{model}/{system}": Row(system, f"--model {model}", _where("rows", "system", system))
-            for model in ("distilgpt2", "lora", "moe")
-            for system in ("ftkit", "torchft")
-        },
+        _ARCHITECTURES,
     ),
     "lightning": Table(
         "python -m scripts.bench lightning --pairs 10",
+        "with a plan of one batch per replica",
         "Model",
         {
             "Step, ms": "{step_p50_ms:.1f}",
@@ -317,6 +370,7 @@ TABLES = {
     ),
     "transfer": Table(
         "python -m scripts.bench transfer --sizes 1024",
+        "without a training job",
         "Transport",
         {
             "GB/s": "{gb_s:.1f} ({gb_s_min:.1f} to {gb_s_max:.1f})",
@@ -336,6 +390,7 @@ TABLES = {
     ),
     "lanes": Table(
         "python scripts/lanes.py --at 2000",
+        _SHRINKING,
         "Files",
         {
             "Documents": "{documents:,}",
@@ -352,6 +407,7 @@ TABLES = {
     ),
     "checkpoint": Table(
         "python -m scripts.bench checkpoint --sizes 1024 --rounds 0",
+        _SHRINKING,
         "Method",
         {
             "Stall, s": "{stall_s:.2f}",
@@ -366,6 +422,7 @@ TABLES = {
     ),
     "tensors": Table(
         "python scripts/many_tensors.py",
+        _SHRINKING,
         "Weights",
         {
             "Step over DDP": "{over_ddp:.2f}",
@@ -379,6 +436,7 @@ TABLES = {
     ),
     "local": Table(
         "python -m scripts.bench local --trials 1",
+        "with DiLoCo, which has no plan",
         "Rounds",
         {
             "Step over a step without peers": "{ratio_alone:.2f}",
@@ -391,6 +449,7 @@ TABLES = {
     ),
     "far": Table(
         "python -m scripts.bench local --sync-every 50 --quantize int8 --steps 300",
+        "with DiLoCo, which has no plan",
         "Link",
         {
             "Tokens per second": "{tokens_per_s:,.0f}",
@@ -402,24 +461,26 @@ TABLES = {
     ),
     "scale": Table(
         "python scripts/scale.py --steady 15 --deaths 3 --joiners 50",
+        "without a training job",
         "Job",
         {
             "Idle: requests per second": "{steady_requests_per_s:.0f}",
             "Idle: etcd's share of a core": "{steady_etcd_cpu:.0%}",
             "Death: requests": "{death_requests:,.0f}",
             "Death: bytes": "{death_bytes:,.0f}",
-            "Death: CPU time of all groups, s": "{death_keeper_cpu_s:.1f}",
+            "Death: CPU time of all replicas, s": "{death_keeper_cpu_s:.1f}",
             "Death: the proposer's CPU time, s": "{death_proposer_cpu_s:.2f}",
             "Death: time, s": "{death_p50_s:.2f}",
             "Join: time, s": "{join_s:.1f}",
         },
         {
-            f"{num}": Row(f"{num:,} groups", f"--members {num}", _where("rows", "members", num))
+            f"{num}": Row(f"{num:,} replicas", f"--members {num}", _where("rows", "members", num))
             for num in (100, 1000)
         },
     ),
     "ranks": Table(
         "python scripts/scale_ranks.py",
+        "without a training job",
         "Job",
         {
             "Rendezvous, s": "{rendezvous_s:.1f}",

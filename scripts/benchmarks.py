@@ -1,11 +1,12 @@
-"""Run the benchmarks, and write their results into the tables of docs/benchmarks.md.
+"""Run the benchmarks, and write their results into the tables of the two pages of results.
 
 python scripts/benchmarks.py
 python scripts/benchmarks.py --only models,group/ftkit-fast --kills 10
 python scripts/benchmarks.py --list
 
-The machine must be idle. Each table names the machine and the versions that it has measured, so it keeps its
-old figures until all its rows have new ones. The measured rows also go to build/results/benchmarks.jsonl.
+The machine must be idle. The pages are docs/benchmarks.md and scripts/bench/README.md. A table's caption
+names ftkit's version, and the machine unless docs/benchmarks.md describes it. A table therefore keeps its old
+figures until all its rows have new ones. The measured rows also go to build/results/benchmarks.jsonl.
 A later run with the same machine, versions and source continues with the other rows, unless it has `--clear`.
 A table without figures appears only as its commands.
 """
@@ -29,7 +30,8 @@ from typing import Any
 from benchmark_tables import TABLES, Row, Table
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = ROOT / "docs/benchmarks.md"
+PAGES = (ROOT / "docs/benchmarks.md", ROOT / "scripts/bench/README.md")
+"""Each table stands in one of these pages. The first one describes the machine."""
 JOURNAL = ROOT / "build/results/benchmarks.jsonl"
 
 
@@ -42,10 +44,16 @@ def machine() -> str:
         name: found.version for name in names for found in importlib.metadata.distributions(name=name)
     }
     cores = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"
+    software = map(" ".join, {"Python": platform.python_version(), **versions}.items())
+    return f"{cores} with {gib:.0f} GiB of memory, and with {', '.join(software)}"
+
+
+def caption_of(table: Table, here: str) -> str:
+    """Return the line below a table that was measured on the machine `here`."""
     # The metadata of an editable installation keeps the version that the clone had when it was installed.
     own = re.findall(r'^version = "(.*)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)[0]
-    software = map(" ".join, {"ftkit": own, "Python": platform.python_version(), **versions}.items())
-    return f"{cores} with {gib:.0f} GiB of memory, and with {', '.join(software)}"
+    is_described = f" {here}." in " ".join(PAGES[0].read_text().split())
+    return f"ftkit {own} ran {table.mode}." + ("" if is_described else f" It ran on {here}.")
 
 
 def block(page: str, name: str) -> str:
@@ -95,7 +103,7 @@ def record(setup: list[object], name: str, cells: list[str]) -> None:
 
 
 def publish(name: str, done: dict[str, list[str]], caption: str) -> None:
-    """Write a table into the page, if all its rows are measured."""
+    """Write a table into its page, if all its rows are measured."""
     table = TABLES[name]
     if missing := [key for key in table.rows if f"{name}/{key}" not in done]:
         print(
@@ -104,7 +112,8 @@ def publish(name: str, done: dict[str, list[str]], caption: str) -> None:
         )
         return
     cells = {key: done[f"{name}/{key}"] for key in table.rows}
-    PAGE.write_text(replace(PAGE.read_text(), name, render(table, cells, caption)))
+    (page,) = (page for page in PAGES if block(page.read_text(), name))
+    page.write_text(replace(page.read_text(), name, render(table, cells, caption)))
 
 
 @functools.cache
@@ -155,7 +164,7 @@ def main() -> int:
                 continue
             record(setup, name, done[name])
             print(f"{name} took {time.monotonic() - began:.0f} s: {' | '.join(done[name])}", file=sys.stderr)
-        caption = f"Measured on {here}." + (f" The commands also had `{kills.strip()}`." if kills else "")
+        caption = caption_of(table, here) + (f" The commands also had `{kills.strip()}`." if kills else "")
         publish(name.partition("/")[0], done, caption)
     return int(failed)
 

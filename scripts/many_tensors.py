@@ -4,7 +4,8 @@ python scripts/many_tensors.py
 python scripts/many_tensors.py --tensors 500,5000,20000
 
 The model has layers of 50 experts, each with one weight of 256 bytes, and trains with AdamW. Its state has
-four tensors per weight. The figures therefore show the cost per tensor, and hardly any cost per byte.
+four tensors per weight. The figures therefore show the cost per tensor, and hardly any cost per byte. The
+job has the shrinking batch, `planned_batch=False`.
 
   heal        Two replicas start, and one receives the other's state through sockets. Both times are added.
   step        Both replicas take turns between ftkit and torch's DDP.

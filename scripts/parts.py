@@ -123,7 +123,7 @@ def steps_with_torch(job: Job, rank: int) -> Iterator[None]:
 
 
 def steps_with_ftkit(job: Job, rank: int) -> Iterator[None]:
-    """Run the loop of the README's stage 2, and yield after each step."""
+    """Run the recommended loop, and yield after each step."""
     model, loader = build(job)
     optimizer = torch.optim.AdamW(model.to(job.device).parameters(), 1e-5, fused=True)
     manager = ftkit.Manager(
@@ -200,7 +200,7 @@ def compare_times(job: Job, pairs: int, block: int) -> Row:
 
 
 def compare_uneven(job: Job, turns: int, median: int) -> Row:
-    """Return the mean step of each way to train on log-normal lengths, and its ratio to DDP's."""
+    """Return each way's mean step on log-normal lengths, and its ratio to DDP's with the turns' range."""
     torch.manual_seed(0)
     shape = turns + 1, BLOCK * job.parts * job.replicas
     lengths = (torch.randn(shape).exp() * median).clamp(2, 1024).long()
@@ -216,13 +216,15 @@ def compare_uneven(job: Job, turns: int, median: int) -> Row:
     with ExitStack() as stack:
         trains = [stack.enter_context(started(one)) for one in jobs.values()]
         times = [[train(BLOCK)[0] for train in trains] for _ in range(turns + 1)][1:]  # after a warm-up
-    steps = dict(zip(jobs, map(statistics.fmean, zip(*times, strict=True)), strict=True))
+    steps = dict(zip(jobs, zip(*times, strict=True), strict=True))
+    rows = []
+    for way, own in steps.items():
+        _, lowest, highest = spread([one / ddp for one, ddp in zip(own, steps["ddp"], strict=True)])
+        over_ddp = round(sum(own) / sum(steps["ddp"]), 3), lowest, highest
+        rows.append({"way": way, "step_ms": round(statistics.fmean(own)), "over_ddp": over_ddp})
     tokens = lengths[1:].view(-1, job.parts, job.replicas).sum(1).double()
-    return (
-        {f"{way}_step_ms": round(step) for way, step in steps.items()}
-        | {f"{way}_over_ddp": round(step / steps["ddp"], 3) for way, step in steps.items() if way != "ddp"}
-        | {"mean_rank_over_busiest_in_tokens": round(float(tokens.mean() / tokens.amax(1).mean()), 3)}
-    )
+    balance = float(tokens.mean() / tokens.amax(1).mean())
+    return {"rows": rows, "mean_rank_over_busiest_in_tokens": round(balance, 3)}
 
 
 def compare_memory(job: Job) -> Row:

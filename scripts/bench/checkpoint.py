@@ -4,7 +4,8 @@ Torch's methods are `torch.save` and `torch.distributed.checkpoint`. The benchma
 size of the training state:
 
 1. A single process saves and loads the tensors with each of torch's methods.
-2. A real ftkit job writes checkpoints of the same tensors, and exits abruptly.
+2. A real ftkit job writes checkpoints of the same tensors, and exits abruptly. It has the shrinking batch,
+   `planned_batch=False`.
 3. A second job starts with an empty etcd, and resumes from the newest checkpoint.
 
 Finally, a small job is killed and resumed many times. Its result is compared with that of an uninterrupted

@@ -1,9 +1,10 @@
-"""`scripts/benchmarks.py` rewrites the tables of docs/benchmarks.md, and never loses a figure."""
+"""`scripts/benchmarks.py` rewrites the tables of its two pages, and never loses a figure."""
 
 from __future__ import annotations
 
 import importlib
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -23,22 +24,27 @@ def script(monkeypatch):
     return importlib.import_module("benchmarks")
 
 
-def test_the_page_has_every_table_with_its_current_commands_and_names_what_it_has_measured(script):
-    page = script.PAGE.read_text()
+def read(script):
+    return "".join(page.read_text() for page in script.PAGES)
+
+
+def test_every_table_stands_once_with_its_current_commands_and_names_what_it_has_measured(script):
+    pages = read(script)
+    assert sorted(re.findall(r"<!-- (\w+) -->", pages)) == sorted(script.TABLES)
     for name, table in script.TABLES.items():
-        text = script.block(page, name).strip("\n")
+        text = script.block(pages, name).strip("\n")
         rows = [line[2:-2].split(" | ")[1:] for line in text.splitlines() if line.startswith("| ")][2:]
         caption = text.splitlines()[-1]
         assert {len(row) for row in rows} == {len(table.columns)}
         assert text == script.render(table, dict(zip(table.rows, rows, strict=True)), caption)
-        assert re.match(r"Measured on .* with ftkit \d", caption)
+        assert re.match(rf"ftkit \d\S+ ran {re.escape(table.mode)}\.", caption)
 
 
 def test_every_section_of_the_page_has_figures(script):
     """Other pages cite these sections as evidence."""
-    sections = script.PAGE.read_text().split("\n## ")[1:]
-    assert len(sections) > 10
-    assert [one.partition("\n")[0] for one in sections if not re.search(r"^\|.*\| \d", one, re.M)] == []
+    sections = re.split(r"\n##+ ", script.PAGES[0].read_text())[1:]
+    without = [one.partition("\n")[0] for one in sections if not re.search(r"^\|.*\| \d", one, re.M)]
+    assert without == ["Where ftkit loses"]
 
 
 def test_a_table_without_figures_shows_each_of_its_commands_once(script):
@@ -55,10 +61,8 @@ def test_every_command_of_the_benchmarks_is_valid(script):
 
 @pytest.fixture
 def measure(script, monkeypatch, tmp_path):
-    """Return a function that runs the script on a copy of the page, and returns its code and its commands."""
-    page = tmp_path / "page.md"
-    page.write_text(script.PAGE.read_text())
-    monkeypatch.setattr(script, "PAGE", page)
+    """Return a function that runs the script on copied pages, and returns its code and its commands."""
+    monkeypatch.setattr(script, "PAGES", [Path(shutil.copy(page, tmp_path)) for page in script.PAGES])
     monkeypatch.setattr(script, "JOURNAL", tmp_path / "results/journal.jsonl")
 
     def measure(only, machine="one machine", results=MODELS, source="one source"):
@@ -73,17 +77,26 @@ def measure(script, monkeypatch, tmp_path):
 
 
 def test_a_table_keeps_its_figures_until_one_machine_has_measured_all_its_rows(script, measure):
-    before = script.PAGE.read_text()
+    before = read(script)
     assert measure("models/distilgpt2,models/lora --clear") == (0, 4)
     assert measure("models/moe", "another machine") == (0, 2)
     assert measure("models", results={}) == (1, 2)
-    assert script.PAGE.read_text() == before
+    assert read(script) == before
     assert measure("models") == (0, 2)
-    after = script.PAGE.read_text()
+    after = read(script)
     table = script.block(after, "models")
-    assert table.count("| 12 ms, 34 MiB | 0.95 (0.90 to 1.10) |") == 6
-    assert "Measured on one machine." in table
+    assert table.count("| 0.95 (0.90 to 1.10) | 1.00 |") == 6
+    assert "It ran on one machine." in table
     assert after.replace(table, script.block(before, "models")) == before
+
+
+def test_a_caption_leaves_out_the_machine_that_the_page_of_results_describes(script, measure):
+    results, methods = script.PAGES
+    results.write_text("It has one\nmachine.")
+    assert measure("joins") == (0, 6)
+    table = script.block(methods.read_text(), "joins")
+    assert table.count("| 12 ms, 34 MiB |") == 6
+    assert table.strip().endswith(" ran with a plan of one batch per replica.")
 
 
 def test_a_run_repeats_a_row_only_for_other_source_or_on_request(measure):

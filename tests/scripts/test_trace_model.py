@@ -72,10 +72,11 @@ def test_a_death_and_a_join_at_the_same_moment_restart_the_job_once(read):
 def test_a_restart_replaces_the_pauses_of_torchrun_and_delays_only_the_joiners_of_the_others(read):
     costs = dict.fromkeys(trace_model.BATCHES, replace(FREE, batches=1, death_pause_s=1))
     results = {"rows": trace_model.with_restarts(read(JOIN), costs)}
-    table = TABLES["separate"]
+    table, totals = TABLES["calculated"], TABLES["separate"]
     ours, theirs = (table.rows[f"15/{name}"].pick(results) for name in ("ftkit-plan8", "torchrun-plan8"))
     assert (ours["lost_s"], theirs["lost_s"]) == (2 + 15, (2 + 3) * 15)
-    assert table.cells(ours) == ["17", "0", "105", "122", "0.72", "0.23"]
+    assert table.cells(ours) == ["17", "0", "105"]
+    assert totals.cells(totals.rows["15"].pick(results)) == ["122", "170", "122", "0.72", "0.23"]
 
 
 def test_the_costs_are_means_for_one_node_in_seconds_or_in_steps():

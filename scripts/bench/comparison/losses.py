@@ -33,7 +33,7 @@ from scripts.bench.comparison.trace import Period, available_s
 from scripts.bench.figures import Row
 
 CAUSES = ("floor", "setup", "joiners_wait", "detection", "regrouping", "transfer", "repeated_work", "notices")
-"""The parts of a loss. docs/benchmarks.md defines them."""
+"""The parts of a loss. scripts/bench/README.md defines them."""
 SPANS = "spans.jsonl"
 """The file beside the journal in which the nodes log their `Span`s."""
 UNCOUNTED = "could not count"
