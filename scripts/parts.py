@@ -204,6 +204,7 @@ def compare_uneven(job: Job, turns: int, median: int) -> Row:
     torch.manual_seed(0)
     shape = turns + 1, BLOCK * job.parts * job.replicas
     lengths = (torch.randn(shape).exp() * median).clamp(2, 1024).long()
+    lengths[0] = 2  # The warm-up is not timed, so its samples are short.
     job = replace(job, lengths=tuple(lengths.flatten().tolist()))
     in_order = tuple(lengths.sort().values.flatten().tolist())
     (job.folder / "sorted").mkdir()
