@@ -9,6 +9,7 @@ python tests/emulator/run.py python scripts/parts.py memory --device cuda
 For a time, both jobs stay alive and take turns with a block of steps, so that other load hits them equally.
 With one replica, the baseline is the model without DDP. `uneven` has four jobs, which train on the same
 samples in each block. One of them is DDP with a sampler that sorts the block's samples by their lengths.
+These jobs run one after the other, because together they would need 20 GB of memory or more.
 """
 
 from __future__ import annotations
@@ -183,6 +184,7 @@ def started(job: Job) -> Iterator[Callable[[int], tuple[float, dict[str, int]]]]
             process = context.Process(target=serve, args=(job, rank, theirs))
             with theirs:  # A process that fails then ends the wait for its answer.
                 process.start()
+            stack.callback(process.join)
             stack.callback(process.kill)
             connections.append(ours)
         yield train
@@ -214,10 +216,11 @@ def compare_uneven(job: Job, turns: int, median: int) -> Row:
         "undealt": job,
         "dealt": replace(job, deals=True),
     }
-    with ExitStack() as stack:
-        trains = [stack.enter_context(started(one)) for one in jobs.values()]
-        times = [[train(BLOCK)[0] for train in trains] for _ in range(turns + 1)][1:]  # after a warm-up
-    steps = dict(zip(jobs, zip(*times, strict=True), strict=True))
+    steps = {}
+    for way, one in jobs.items():
+        with started(one) as train:
+            steps[way] = [train(BLOCK)[0] for _ in range(turns + 1)][1:]  # after a warm-up
+        print(f"{way}: steps of {[round(step) for step in steps[way]]} ms", file=sys.stderr)
     rows = []
     for way, own in steps.items():
         _, lowest, highest = spread([one / ddp for one, ddp in zip(own, steps["ddp"], strict=True)])
