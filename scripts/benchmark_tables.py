@@ -246,8 +246,7 @@ TABLES = {
             for way, label in {
                 "ddp": "DDP",
                 "sorted_ddp": "DDP with a sorting sampler",
-                "undealt": "ftkit",
-                "dealt": "ftkit with `lengths`",
+                "ftkit": "ftkit with `lengths`",
             }.items()
         },
     ),

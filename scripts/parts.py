@@ -3,13 +3,12 @@
 python scripts/parts.py step       # two replicas train distilgpt2, with eight parts each
 python scripts/parts.py part       # one replica trains a small model, so the difference is ftkit's own work
 python scripts/parts.py memory     # the peak memory of one replica with 64 large parts, over that with 2
-python scripts/parts.py uneven     # distilgpt2 on long-tailed lengths, with and without `lengths`
+python scripts/parts.py uneven     # distilgpt2 on long-tailed lengths, which ftkit gets as `lengths`
 python tests/emulator/run.py python scripts/parts.py memory --device cuda
 
 For a time, both jobs stay alive and take turns with a block of steps, so that other load hits them equally.
-With one replica, the baseline is the model without DDP. `uneven` has four jobs, which train on the same
-samples in each block. One of them is DDP with a sampler that sorts the block's samples by their lengths.
-These jobs run one after the other, because together they would need 20 GB of memory or more.
+With one replica, the baseline is the model without DDP. In `uneven`, the jobs take turns after each step.
+DDP trains each block twice, once with its samples sorted by their lengths, which saves a third job's memory.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ TOKENS = 32
 LARGE = 1 << 18
 """The numbers in a sample of `memory`. A batch of 16 such samples has 16 MiB."""
 BLOCK = 4
-"""The steps in a turn of `uneven`."""
+"""The steps whose samples `uneven` sorts together."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +59,6 @@ class Job:
     folder: Path
     lengths: tuple[int, ...] = ()
     """The tokens of each sample of `uneven`."""
-    deals: bool = False
-    """Whether ftkit gets these lengths."""
     fixed: int = 0
     """What is added to each of them, for the cost that a pass has whatever its length."""
 
@@ -129,13 +126,13 @@ def steps_with_ftkit(job: Job, rank: int) -> Iterator[None]:
     optimizer = torch.optim.AdamW(model.to(job.device).parameters(), 1e-5, fused=True)
     manager = ftkit.Manager(
         etcd=job.etcd,
-        job=f"parts-{job.parts}-{job.deals:d}",
+        job=f"parts-{job.parts}",
         replica_id=str(rank),
         expected_replicas=job.replicas,
         planned_world_size=job.replicas * job.parts,
         keeper_log="ERROR",
     )
-    lengths = [job.fixed + one for one in job.lengths] if job.deals else None
+    lengths = [job.fixed + one for one in job.lengths] or None
     model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader, lengths=lengths)
     for batch in loader:
         for part in ftkit.parts(batch):
@@ -162,8 +159,7 @@ def serve(job: Job, rank: int, connection: Connection) -> None:
         peaks = {"host": memory("VmHWM")}
         if job.device == "cuda":
             peaks["gpu"] = torch.cuda.max_memory_allocated()
-        usual = statistics.fmean(times) if job.lengths else statistics.median(times)
-        connection.send((1e3 * usual, peaks))
+        connection.send((1e3 * statistics.median(times), peaks))
 
 
 @contextmanager
@@ -201,31 +197,28 @@ def compare_times(job: Job, pairs: int, block: int) -> Row:
     }
 
 
-def compare_uneven(job: Job, turns: int, median: int) -> Row:
-    """Return each way's mean step on log-normal lengths, and its ratio to DDP's with the turns' range."""
+def compare_uneven(job: Job, blocks: int, median: int) -> Row:
+    """Return each way's mean step on log-normal lengths, and its ratio to DDP's with the blocks' range."""
     torch.manual_seed(0)
-    shape = turns + 1, BLOCK * job.parts * job.replicas
-    lengths = (torch.randn(shape).exp() * median).clamp(2, 1024).long()
+    size = job.parts * job.replicas
+    lengths = (torch.randn(blocks + 1, BLOCK * size).exp() * median).clamp(2, 1024).long()
     lengths[0] = 2  # The warm-up is not timed, so its samples are short.
-    job = replace(job, lengths=tuple(lengths.flatten().tolist()))
-    in_order = tuple(lengths.sort().values.flatten().tolist())
-    (job.folder / "sorted").mkdir()
-    jobs = {
-        "ddp": replace(job, etcd=None),
-        "sorted_ddp": replace(job, etcd=None, lengths=in_order, folder=job.folder / "sorted"),
-        "undealt": job,
-        "dealt": replace(job, deals=True),
-    }
-    steps = {}
-    for way, one in jobs.items():
-        with started(one) as train:
-            steps[way] = [train(BLOCK)[0] for _ in range(turns + 1)][1:]  # after a warm-up
-        print(f"{way}: steps of {[round(step) for step in steps[way]]} ms", file=sys.stderr)
+    in_turn = torch.stack([lengths.view(-1, size), lengths.sort().values.view(-1, size)], 1)
+    with (
+        started(replace(job, etcd=None, lengths=tuple(in_turn.flatten().tolist()))) as plain,
+        started(replace(job, lengths=tuple(lengths.flatten().tolist()))) as ours,
+    ):
+        ways = {"ddp": plain, "sorted_ddp": plain, "ftkit": ours}
+        times = []
+        for number in range(1, len(in_turn) + 1):
+            times.append([train(1)[0] for train in ways.values()])
+            print(f"step {number} of {len(in_turn)}: {[*map(round, times[-1])]} ms", file=sys.stderr)
+    means = torch.tensor(times).view(-1, BLOCK, len(ways))[1:].mean(1).T
     rows = []
-    for way, own in steps.items():
-        _, lowest, highest = spread([one / ddp for one, ddp in zip(own, steps["ddp"], strict=True)])
-        over_ddp = round(sum(own) / sum(steps["ddp"]), 3), lowest, highest
-        rows.append({"way": way, "step_ms": round(statistics.fmean(own)), "over_ddp": over_ddp})
+    for way, own in zip(ways, means, strict=True):
+        _, lowest, highest = spread((own / means[0]).tolist())
+        over_ddp = round(float(own.sum() / means[0].sum()), 3), lowest, highest
+        rows.append({"way": way, "step_ms": round(float(own.mean())), "over_ddp": over_ddp})
     tokens = lengths[1:].view(-1, job.parts, job.replicas).sum(1).double()
     balance = float(tokens.mean() / tokens.amax(1).mean())
     return {"rows": rows, "mean_rank_over_busiest_in_tokens": round(balance, 3)}
