@@ -3,12 +3,12 @@
 python scripts/parts.py step       # two replicas train distilgpt2, with eight parts each
 python scripts/parts.py part       # one replica trains a small model, so the difference is ftkit's own work
 python scripts/parts.py memory     # the peak memory of one replica with 64 large parts, over that with 2
-python scripts/parts.py uneven     # distilgpt2 on long-tailed lengths, with and without `lengths`
+python scripts/parts.py uneven     # distilgpt2 on long-tailed lengths, which ftkit gets as `lengths`
 python tests/emulator/run.py python scripts/parts.py memory --device cuda
 
 For a time, both jobs stay alive and take turns with a block of steps, so that other load hits them equally.
-With one replica, the baseline is the model without DDP. `uneven` has four jobs, which train on the same
-samples in each block. One of them is DDP with a sampler that sorts the block's samples by their lengths.
+With one replica, the baseline is the model without DDP. In `uneven`, the jobs take turns after each step.
+DDP trains each block twice, once with its samples sorted by their lengths, which saves a third job's memory.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ TOKENS = 32
 LARGE = 1 << 18
 """The numbers in a sample of `memory`. A batch of 16 such samples has 16 MiB."""
 BLOCK = 4
-"""The steps in a turn of `uneven`."""
+"""The steps whose samples `uneven` sorts together."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,8 +59,6 @@ class Job:
     folder: Path
     lengths: tuple[int, ...] = ()
     """The tokens of each sample of `uneven`."""
-    deals: bool = False
-    """Whether ftkit gets these lengths."""
     fixed: int = 0
     """What is added to each of them, for the cost that a pass has whatever its length."""
 
@@ -123,18 +121,18 @@ def steps_with_torch(job: Job, rank: int) -> Iterator[None]:
 
 
 def steps_with_ftkit(job: Job, rank: int) -> Iterator[None]:
-    """Run the loop of the README's stage 2, and yield after each step."""
+    """Run the recommended loop, and yield after each step."""
     model, loader = build(job)
     optimizer = torch.optim.AdamW(model.to(job.device).parameters(), 1e-5, fused=True)
     manager = ftkit.Manager(
         etcd=job.etcd,
-        job=f"parts-{job.parts}-{job.deals:d}",
+        job=f"parts-{job.parts}",
         replica_id=str(rank),
         expected_replicas=job.replicas,
         planned_world_size=job.replicas * job.parts,
         keeper_log="ERROR",
     )
-    lengths = [job.fixed + one for one in job.lengths] if job.deals else None
+    lengths = [job.fixed + one for one in job.lengths] or None
     model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader, lengths=lengths)
     for batch in loader:
         for part in ftkit.parts(batch):
@@ -161,8 +159,7 @@ def serve(job: Job, rank: int, connection: Connection) -> None:
         peaks = {"host": memory("VmHWM")}
         if job.device == "cuda":
             peaks["gpu"] = torch.cuda.max_memory_allocated()
-        usual = statistics.fmean(times) if job.lengths else statistics.median(times)
-        connection.send((1e3 * usual, peaks))
+        connection.send((1e3 * statistics.median(times), peaks))
 
 
 @contextmanager
@@ -183,6 +180,7 @@ def started(job: Job) -> Iterator[Callable[[int], tuple[float, dict[str, int]]]]
             process = context.Process(target=serve, args=(job, rank, theirs))
             with theirs:  # A process that fails then ends the wait for its answer.
                 process.start()
+            stack.callback(process.join)
             stack.callback(process.kill)
             connections.append(ours)
         yield train
@@ -199,30 +197,31 @@ def compare_times(job: Job, pairs: int, block: int) -> Row:
     }
 
 
-def compare_uneven(job: Job, turns: int, median: int) -> Row:
-    """Return the mean step of each way to train on log-normal lengths, and its ratio to DDP's."""
+def compare_uneven(job: Job, blocks: int, median: int) -> Row:
+    """Return each way's mean step on log-normal lengths, and its ratio to DDP's with the blocks' range."""
     torch.manual_seed(0)
-    shape = turns + 1, BLOCK * job.parts * job.replicas
-    lengths = (torch.randn(shape).exp() * median).clamp(2, 1024).long()
-    job = replace(job, lengths=tuple(lengths.flatten().tolist()))
-    in_order = tuple(lengths.sort().values.flatten().tolist())
-    (job.folder / "sorted").mkdir()
-    jobs = {
-        "ddp": replace(job, etcd=None),
-        "sorted_ddp": replace(job, etcd=None, lengths=in_order, folder=job.folder / "sorted"),
-        "undealt": job,
-        "dealt": replace(job, deals=True),
-    }
-    with ExitStack() as stack:
-        trains = [stack.enter_context(started(one)) for one in jobs.values()]
-        times = [[train(BLOCK)[0] for train in trains] for _ in range(turns + 1)][1:]  # after a warm-up
-    steps = dict(zip(jobs, map(statistics.fmean, zip(*times, strict=True)), strict=True))
+    size = job.parts * job.replicas
+    lengths = (torch.randn(blocks + 1, BLOCK * size).exp() * median).clamp(2, 1024).long()
+    lengths[0] = 2  # The warm-up is not timed, so its samples are short.
+    in_turn = torch.stack([lengths.view(-1, size), lengths.sort().values.view(-1, size)], 1)
+    with (
+        started(replace(job, etcd=None, lengths=tuple(in_turn.flatten().tolist()))) as plain,
+        started(replace(job, lengths=tuple(lengths.flatten().tolist()))) as ours,
+    ):
+        ways = {"ddp": plain, "sorted_ddp": plain, "ftkit": ours}
+        times = []
+        for number in range(1, len(in_turn) + 1):
+            times.append([train(1)[0] for train in ways.values()])
+            print(f"step {number} of {len(in_turn)}: {[*map(round, times[-1])]} ms", file=sys.stderr)
+    means = torch.tensor(times).view(-1, BLOCK, len(ways))[1:].mean(1).T
+    rows = []
+    for way, own in zip(ways, means, strict=True):
+        _, lowest, highest = spread((own / means[0]).tolist())
+        over_ddp = round(float(own.sum() / means[0].sum()), 3), lowest, highest
+        rows.append({"way": way, "step_ms": round(float(own.mean())), "over_ddp": over_ddp})
     tokens = lengths[1:].view(-1, job.parts, job.replicas).sum(1).double()
-    return (
-        {f"{way}_step_ms": round(step) for way, step in steps.items()}
-        | {f"{way}_over_ddp": round(step / steps["ddp"], 3) for way, step in steps.items() if way != "ddp"}
-        | {"mean_rank_over_busiest_in_tokens": round(float(tokens.mean() / tokens.amax(1).mean()), 3)}
-    )
+    balance = float(tokens.mean() / tokens.amax(1).mean())
+    return {"rows": rows, "mean_rank_over_busiest_in_tokens": round(balance, 3)}
 
 
 def compare_memory(job: Job) -> Row:
