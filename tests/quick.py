@@ -8,7 +8,12 @@ import pytest
 from tests import times
 
 FAST_S = 0.25
-STATIC_CHECKS = ("tests/test_layers.py", "tests/test_private_interfaces.py", "tests/test_docs.py")
+STATIC_CHECKS = (
+    "tests/test_layers.py",
+    "tests/test_private_interfaces.py",
+    "tests/test_docs.py",
+    "tests/test_reference.py",
+)
 """Any change may break the unit tests of these files, so they run whatever they cost."""
 COSTLY_FIXTURES = {"pool", "shards"}
 """These start processes that import torch. The stored times charge only their first test for that."""
