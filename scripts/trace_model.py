@@ -38,8 +38,6 @@ BASELINE = "torchrun-plan8"
 RESTARTS_S = (5, 15, 60)
 DEATHS = 3
 """The deaths from which the costs are measured. A join follows each."""
-UNDISTURBED_S = 15
-"""For how long both replays measure the usual step of each number of nodes."""
 
 
 def replay(path: Path, nodes: int, names: Sequence[str], undisturbed_s: float) -> Row:
@@ -64,7 +62,7 @@ def measure_costs(nodes: int, between_s: float) -> dict[str, model.Costs]:
         lines += [f"{next(times_ms)},remove,{node}", f"{next(times_ms)},add,{nodes + node}"]
     with scratch() as folder:
         (folder / "changes.csv").write_text("\n".join(lines))
-        results = replay(folder / "changes.csv", nodes, [*BATCHES], UNDISTURBED_S)
+        results = replay(folder / "changes.csv", nodes, [*BATCHES], undisturbed_s=15)
     costs = {}
     for row in results["rows"]:
         name = row["system"]
@@ -120,7 +118,7 @@ def check(args: argparse.Namespace) -> Row:
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot read the costs in {args.costs}; run `calculate` first: {error}") from None
     rows = []
-    for row in replay(args.trace, args.nodes, [*costs], UNDISTURBED_S)["rows"]:
+    for row in replay(args.trace, args.nodes, [*costs], undisturbed_s=10)["rows"]:
         calculated = model.calculate(periods, costs[row["system"]])
         measured = {name: row[name] for name in calculated}
         for name in ("lost_s", "total_s"):
