@@ -98,7 +98,6 @@ class DividedPass(EvaluationPass):
 
     def begin(self, *claims: object) -> bool:
         """Return whether the replicas have equal weights, data and `claims`. If not, use the loader as is."""
-        manager = self._manager
         if not self._agree(claims) or len(self._workers) == 1:
             return False
         self._share = self._deal([*range(len(self))])

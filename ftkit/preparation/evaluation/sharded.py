@@ -11,7 +11,7 @@ from ftkit.preparation.evaluation.division import DividedPass, can_exchange
 from ftkit.preparation.evaluation.passes import hash_of
 
 _FILLER = -1
-"""The position of a pass that only keeps a rank in step. It loads the last batch, and its result is unused."""
+"""The position of a pass that only keeps a rank in step. It loads the last batch, and has no effect."""
 
 
 class ShardedPass(DividedPass):
@@ -50,5 +50,5 @@ class ShardedPass(DividedPass):
     def _alone(self, unsent: list[int]) -> list[int]:
         if self._workers and not self._by_group:  # This replica's other ranks lack these results.
             for position in unsent:
-                self.results.pop(position)
+                self.results.pop(position, None)
         return super()._alone(unsent)
