@@ -104,6 +104,12 @@ def _systems_with_restart(restart_s: int) -> Callable[[Any], Any]:
     }
 
 
+def _phases_of(size: str, interface: str) -> Callable[[Any], Any]:
+    return lambda results: next(
+        row for row in results["rows"] if (row["input"], row["interface"]) == (size, interface)
+    )
+
+
 def _ranged(name: str, digits: int = 2) -> str:
     """Return the format string for a result that holds a median, a minimum and a maximum."""
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
@@ -150,6 +156,17 @@ _ARCHITECTURES = {
 _SHRINKING = "with the shrinking batch, `planned_batch=False`"
 _AS_IN_ROWS = "with a plan, except where a row says that the batch shrinks"
 _KILLED = ("ftkit", "torchft", "torchrun", "ftkit-cold", "torchft-cold")
+_INTERFACES = {
+    "plain": "Plain loop",
+    "gan": "GAN",
+    "fsdp2": "FSDP2",
+    "lightning": "Lightning",
+    "fabric": "Fabric",
+    "trainer": "Trainer",
+    "accelerate": "Accelerate",
+    "diloco": "DiLoCo",
+}
+_PHASES = ("start", "step", "slow_loader", "epoch", "evaluation", "checkpoint", "resume", "memory")
 
 TABLES = {
     "loss": Table(
@@ -366,6 +383,17 @@ TABLES = {
             "That time over torch's": _ranged("cpu_ratio_interval"),
         },
         {"lightning": Row("Lightning, against its DDP strategy")},
+    ),
+    "phases": Table(
+        "python -m scripts.bench phases",
+        "with the default plan, which DiLoCo does not have",
+        "Script and model",
+        {phase.replace("_", " ").capitalize(): f"{{{phase}:.2f}}" for phase in _PHASES},
+        {
+            f"{size}/{interface}": Row(f"{label}, {size}", pick=_phases_of(size, interface))
+            for size in ("large", "small")
+            for interface, label in _INTERFACES.items()
+        },
     ),
     "transfer": Table(
         "python -m scripts.bench transfer --sizes 1024",

@@ -56,7 +56,7 @@ def test_a_table_without_figures_shows_each_of_its_commands_once(script):
 def test_every_command_of_the_benchmarks_is_valid(script):
     commands = [table.command_of(row) for table in script.TABLES.values() for row in table.rows.values()]
     own = [command.removeprefix(PROGRAM).split() for command in commands if command.startswith(PROGRAM)]
-    assert len({build_parser().parse_args(words).benchmark for words in own}) == 6
+    assert len({build_parser().parse_args(words).benchmark for words in own}) == 7
 
 
 @pytest.fixture
