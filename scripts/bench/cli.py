@@ -72,7 +72,7 @@ def build_parser() -> argparse.ArgumentParser:
         goodput,
         groups=(
             3,
-            "replica groups; 1 is an FSDP2 group on two simulated hosts with a spare, and requires root",
+            "replicas; 1 is an FSDP2 replica on two simulated hosts with a spare, and requires root",
         ),
         storage_mib_s=(0, "with one group, each host's bandwidth to the storage in MiB/s; 0 means no limit"),
         random_faults=(0, "with one group, further faults after which ftkit must equal an undisturbed run"),
@@ -140,7 +140,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     _numbers(
         local,
-        groups=(2, "replica groups"),
+        groups=(2, "replicas"),
         sync_every=(50, "inner steps per round, at least 10"),
         trials=(3, "number of kills between rounds, and also during a round"),
         period_ms=(45.0, "compute time per step in ms"),
@@ -172,7 +172,7 @@ def build_parser() -> argparse.ArgumentParser:
     framework = which.add_parser("lightning", help="a step with FtkitStrategy, against Lightning's own DDP")
     _numbers(
         framework,
-        groups=(2, "replica groups"),
+        groups=(2, "replicas"),
         pairs=(5, "pairs of alternating fit() runs"),
         steps=(300, "steps per fit() run"),
     )
@@ -196,7 +196,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     _numbers(
         saving,
-        groups=(3, "replica groups"),
+        groups=(3, "replicas"),
         period_ms=(500.0, "compute time per step in ms"),
         reps=(3, "checkpoints per size and method"),
         rounds=(10, "how often all groups of a small job are killed"),
@@ -224,7 +224,7 @@ def build_parser() -> argparse.ArgumentParser:
         help="faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
         "planned, first-bucket, init, freeze, own-collective, network, pg-heal and checkpoint",
     )
-    _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))
+    _numbers(gpu, groups=(2, "replicas, 2 to 4"), steps=(50, "steps to be timed"))
 
     for each in which.choices.values():
         each.add_argument("--json", action="store_true", help="print one JSON object and nothing else")

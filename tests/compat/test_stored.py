@@ -138,6 +138,7 @@ def test_an_event_log_tells_what_it_told_in_the_release_that_wrote_it(stored, ca
     now = json.loads(capsys.readouterr().out)
     then["goodput"].setdefault("trained_share", None)  # Releases up to 0.5.0 have not recorded it.
     then["goodput"]["lost_s"].setdefault("idle_passes", 0.0)  # Releases up to 0.8.0 have not counted them.
+    then["reason"] = then["reason"].replace("replica group", "replica")  # That was the term up to 0.9.0.
     for field in then.keys() - {"faults", "hosts"}:
         assert now[field] == then[field], field
     assert [fault["kind"] for fault in now["faults"]] == ["exception", "crash"]
