@@ -175,18 +175,17 @@ class DividedPass(EvaluationPass):
                 results = serialize({position: self.results[position] for position in positions})
         return bool(self._workers) and self._exchange("results" if results else "", results)
 
-    def _exchange(self, claim: str, results: bytes = b"") -> bool:
+    def _exchange(self, claim: str, results: bytes = b"", *, plane: int | None = None) -> bool:
         """Return whether all ranks that answer make the same claim. If so, take their results."""
         if self._runtime.is_left_out(on_all_ranks=True):  # It rejoins at its next step, and not here.
             return False
-        messages = gather_structs(
-            self._manager, _Message(self._worker, self._plane, claim, results), _Message
-        )
+        plane = self._plane if plane is None else plane
+        messages = gather_structs(self._manager, _Message(self._worker, plane, claim, results), _Message)
         claims = {message.plane: message.claim for message in messages}
         if not messages or not all(one.claim and one.claim == claims[one.plane] for one in messages):
             return False
-        self._workers = [message.worker for message in messages if message.plane == self._plane]
+        self._workers = [message.worker for message in messages if message.plane == plane]
         for message in messages:
-            if message.results and message.plane == self._plane and message.worker != self._worker:
+            if message.results and message.plane == plane and message.worker != self._worker:
                 self.results |= deserialize(message.results)
         return True

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ftkit.data.proxy import patched
 from ftkit.manager import Manager
 from ftkit.preparation.evaluation.division import DividedPass, can_exchange
 from ftkit.preparation.evaluation.passes import hash_of
@@ -30,8 +29,8 @@ class ShardedPass(DividedPass):
         if not can_exchange(self._manager, with_shards=True):
             return False
         settings = self._manager.settings
-        with patched(self, _plane=settings.group_rank):  # Only equal ranks hold equal shards.
-            is_equal = self._exchange(self._claim([claims, settings.group_world_size, self._by_group]))
+        claim = self._claim([claims, settings.group_world_size, self._by_group])
+        is_equal = self._exchange(claim, plane=settings.group_rank)  # Only equal ranks hold equal shards.
         return is_equal and (self._by_group or self._exchange(hash_of(self._indices, claims)))
 
     def _fellows(self) -> list[str]:
