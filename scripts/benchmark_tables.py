@@ -39,8 +39,8 @@ class Table(NamedTuple):
         return [text.format(**results) for text in self.columns.values()]
 
 
-def _where(part: str, key: str, value: object) -> Callable[[Any], Any]:
-    return lambda results: next(row for row in results[part] if row[key] == value)
+def _where(part: str, **values: object) -> Callable[[Any], Any]:
+    return lambda results: next(row for row in results[part] if values.items() <= row.items())
 
 
 def _one_group(results: Any) -> Any:
@@ -56,8 +56,8 @@ def _of_trace(system: str) -> Callable[[Any], Any]:
     """Return a function that picks a system's times, less the floor, which no system can avoid."""
 
     def pick(results: Any) -> Any:
-        row, floor_s = _where("rows", "system", system)(results), results["floor_spread_s"][0]
-        peer = _where("rows", "system", "torchft")(results)
+        row, floor_s = _where("rows", system=system)(results), results["floor_spread_s"][0]
+        peer = _where("rows", system="torchft")(results)
         lost_s, total_s = row["lost_s"] - floor_s, row["total_s"] - floor_s
         ratios = {
             "ratio": lost_s / (peer["lost_s"] - floor_s),
@@ -81,33 +81,22 @@ def _of_plan(system: str) -> Callable[[Any], Any]:
 
 
 def _causes_of(system: str) -> Callable[[Any], Any]:
-    of_row, of_causes = (_where(part, "system", system) for part in ("rows", "causes"))
+    of_row, of_causes = (_where(part, system=system) for part in ("rows", "causes"))
     return lambda results: of_row(results) | of_causes(results)
 
 
 def _lost_time_of(system: str, figure: str = "lost_s") -> Callable[[Any], Any]:
     """Return a function that picks one of a system's lost times, less the floor."""
     return lambda results: {
-        "lost_s": _where("rows", "system", system)(results)[figure] - results["floor_spread_s"][0]
+        "lost_s": _where("rows", system=system)(results)[figure] - results["floor_spread_s"][0]
     }
-
-
-def _restarting(system: str, restart_s: int) -> Callable[[Any], Any]:
-    return lambda results: next(
-        row for row in results["rows"] if (row["system"], row["restart_s"]) == (system, restart_s)
-    )
 
 
 def _systems_with_restart(restart_s: int) -> Callable[[Any], Any]:
     return lambda results: {
-        label: _restarting(system, restart_s)(results) for system, label in _MODELLED.items()
+        label: _where("rows", system=system, restart_s=restart_s)(results)
+        for system, label in _MODELLED.items()
     }
-
-
-def _phases_of(size: str, interface: str) -> Callable[[Any], Any]:
-    return lambda results: next(
-        row for row in results["rows"] if (row["input"], row["interface"]) == (size, interface)
-    )
 
 
 def _ranged(name: str, digits: int = 2) -> str:
@@ -149,7 +138,7 @@ _CALCULATE = "python scripts/trace_model.py calculate build/p3-trace.csv"
 _RESTARTS_S = (5, 15, 60)
 _MODELS = "python -m scripts.bench models --pairs 10"
 _ARCHITECTURES = {
-    f"{model}/{system}": Row(system, f"--model {model}", _where("rows", "system", system))
+    f"{model}/{system}": Row(system, f"--model {model}", _where("rows", system=system))
     for model in ("distilgpt2", "lora", "moe")
     for system in ("ftkit", "torchft")
 }
@@ -180,7 +169,7 @@ TABLES = {
             "Loss after equal samples": "{loss_at_equal_samples[0]:.3f}",
         },
         {
-            system: Row(label, pick=_where("rows", "system", system))
+            system: Row(label, pick=_where("rows", system=system))
             for system, label in {
                 "ddp": "DDP without faults",
                 "undisturbed": "ftkit without faults",
@@ -223,7 +212,7 @@ TABLES = {
         {head: f"{{{name}:,.0f}}" for head, name in _PARTS.items() if name != "total_s"},
         {
             f"{restart_s}/{name}": Row(
-                f"{label}, restarts of {restart_s} s", "", _restarting(name, restart_s)
+                f"{label}, restarts of {restart_s} s", "", _where("rows", system=name, restart_s=restart_s)
             )
             for restart_s in _RESTARTS_S
             for name, label in _MODELLED.items()
@@ -237,7 +226,7 @@ TABLES = {
             **{head: f"{{calculated_{name}:,.0f}} / {{{name}:,.0f}}" for head, name in _PARTS.items()},
             "Error of the total": "{deviation:+.0%}",
         },
-        {name: Row(label, pick=_where("rows", "system", name)) for name, label in _MODELLED.items()},
+        {name: Row(label, pick=_where("rows", system=name)) for name, label in _MODELLED.items()},
     ),
     "parts": Table(
         "python scripts/parts.py",
@@ -259,7 +248,7 @@ TABLES = {
         "System",
         {"Mean step, ms": "{step_ms:,}", "Over DDP's": _ranged("over_ddp")},
         {
-            way: Row(label, pick=_where("rows", "way", way))
+            way: Row(label, pick=_where("rows", way=way))
             for way, label in {
                 "ddp": "DDP",
                 "sorted_ddp": "DDP with a sorting sampler",
@@ -323,7 +312,7 @@ TABLES = {
             "Time until the victim trains, s": "{back_after_s:.1f}",
             "Throughput": "{share_percent:.1f}%",
         },
-        {system: Row(system, pick=_where("rows", "system", system)) for system in _KILLED},
+        {system: Row(system, pick=_where("rows", system=system)) for system in _KILLED},
     ),
     "group": Table(
         f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
@@ -390,7 +379,9 @@ TABLES = {
         "Script and model",
         {phase.replace("_", " ").capitalize(): f"{{{phase}:.2f}}" for phase in _PHASES},
         {
-            f"{size}/{interface}": Row(f"{label}, {size}", pick=_phases_of(size, interface))
+            f"{size}/{interface}": Row(
+                f"{label}, {size}", pick=_where("rows", input=size, interface=interface)
+            )
             for size in ("large", "small")
             for interface, label in _INTERFACES.items()
         },
@@ -404,7 +395,7 @@ TABLES = {
             "Receiver's extra memory": "{extra_memory_receiver:.0%}",
         },
         {
-            method: Row(label, pick=_where("results", "method", method))
+            method: Row(label, pick=_where("results", method=method))
             for method, label in {
                 "raw1": "A plain socket",
                 "http": "ftkit, HTTP with checksums",
@@ -428,7 +419,7 @@ TABLES = {
             "Replayed after a resume": "{resume_replays:,}",
         },
         {
-            kind: Row(label, pick=_where("rows", "format", kind))
+            kind: Row(label, pick=_where("rows", format=kind))
             for kind, label in {"parquet": "Parquet", "tar": "WebDataset"}.items()
         },
     ),
@@ -443,7 +434,7 @@ TABLES = {
             "Resume, s": "{resume_s:.2f}",
         },
         {
-            name: Row(name, pick=_where("rows", "method", name))
+            name: Row(name, pick=_where("rows", method=name))
             for name in ("torch.save", "dcp.save", "dcp.async_save", "ftkit")
         },
     ),
@@ -459,7 +450,7 @@ TABLES = {
             "Heal, s": "{heal_s:.2f}",
             "Join's pause, steps": "{join_over_step:.1f}",
         },
-        {f"{num}": Row(f"{num:,}", pick=_where("rows", "tensors", num)) for num in (500, 5000)},
+        {f"{num}": Row(f"{num:,}", pick=_where("rows", tensors=num)) for num in (500, 5000)},
     ),
     "local": Table(
         "python -m scripts.bench local --trials 1",
@@ -501,7 +492,7 @@ TABLES = {
             "Join: time, s": "{join_s:.1f}",
         },
         {
-            f"{num}": Row(f"{num:,} replicas", f"--members {num}", _where("rows", "members", num))
+            f"{num}": Row(f"{num:,} replicas", f"--members {num}", _where("rows", members=num))
             for num in (100, 1000)
         },
     ),
