@@ -1,8 +1,9 @@
-"""Input far beyond each limit on a size is refused by name, in little time and memory."""
+"""Input far beyond each limit in the manual's table is refused by name, in little time and memory."""
 
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -45,3 +46,9 @@ def test_input_beyond_a_limit_is_refused(etcd_url, code, error):
     command = [sys.executable, "-c", f"import sys{START}{code}", etcd_url]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert re.search(error, done.stderr.splitlines()[-1]), done.stderr[-2000:]
+
+
+def test_each_row_of_the_table_has_a_case():
+    text = (Path(__file__).parents[1] / "docs/limits.md").read_text()
+    rows = re.findall(r"(?m)^\| (.*?) \|", text.partition("## Limits on sizes")[2].partition("##")[0])[2:]
+    assert [row[: len(name)] for row, name in zip(rows, CASES, strict=True)] == [*CASES]
