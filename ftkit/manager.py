@@ -1001,6 +1001,11 @@ def loops_of(manager: Manager) -> Loops:
     return manager._loops
 
 
+def holds_shards(manager: Manager) -> bool:
+    """Return whether this replica has several ranks that each hold only a part of the model."""
+    return adapter_interface(manager).copies < manager.settings.group_world_size
+
+
 def trains_locally(manager: Manager) -> bool:
     """Return whether DiLoCo or LocalSGD runs the steps, so that the script has no collectives."""
     return manager._engine.driver.is_local

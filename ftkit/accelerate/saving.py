@@ -10,9 +10,9 @@ from typing import Any
 
 from ftkit.checkpoint.limits import LEAST_S, limited, request
 from ftkit.data.proxy import patched
-from ftkit.manager import adapter_interface
+from ftkit.manager import adapter_interface, holds_shards
 from ftkit.preparation.group import first_rank_folders, shared_folder
-from ftkit.preparation.prepared import Prepared, holds_shards
+from ftkit.preparation.prepared import Prepared
 from ftkit.preparation.saving import LoadFailure, folder_to_load, numbered, staged, with_older
 
 logger = logging.getLogger(__name__)

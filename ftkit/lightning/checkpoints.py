@@ -13,9 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import Manager, adapter_interface, holds_shards
 from ftkit.preparation.group import any_in_group
-from ftkit.preparation.prepared import holds_shards
 from ftkit.preparation.saving import staged
 
 logger = logging.getLogger(__name__)

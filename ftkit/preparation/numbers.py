@@ -12,9 +12,9 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
-from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.manager import Manager, adapter_interface, holds_shards, passes_of
 from ftkit.preparation.group import gather_in_group
-from ftkit.preparation.prepared import holds_shards, place_of
+from ftkit.preparation.prepared import place_of
 
 logger = logging.getLogger(__name__)
 

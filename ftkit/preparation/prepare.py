@@ -23,10 +23,10 @@ from ftkit.data.sources.indexed import has_order
 from ftkit.data.sources.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.loop.small_state import is_scheduler
-from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, refusals_of
+from ftkit.manager import Manager, adapter_interface, holds_shards, loops_of, passes_of, refusals_of
 from ftkit.preparation.metrics import SharedMetric, metrics_in
 from ftkit.preparation.plain_loader import PlainLoader
-from ftkit.preparation.prepared import Prepared, holds_shards, is_sharded
+from ftkit.preparation.prepared import Prepared, is_sharded
 from ftkit.runtime.feature import Feature
 
 _LATE_OPTIMIZER = (

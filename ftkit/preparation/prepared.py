@@ -76,11 +76,6 @@ def replicate_model(manager: Manager, module: nn.Module, **ddp_options: Any) -> 
     return replicate(manager, module, **ddp_options)
 
 
-def holds_shards(manager: Manager) -> bool:
-    """Return whether this replica has several ranks that each hold only a part of the model."""
-    return adapter_interface(manager).copies < manager.settings.group_world_size
-
-
 def check_ranks(manager: Manager, saved: Mapping[str, Any]) -> None:
     """Raise `JobMismatch` if the state `saved` comes from a live peer with another number of ranks.
 

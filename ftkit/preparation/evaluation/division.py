@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ftkit.core.script_states import State
-from ftkit.manager import Manager, adapter_interface, loops_of, state_of, trains_locally
+from ftkit.manager import Manager, adapter_interface, holds_shards, loops_of, state_of, trains_locally
 from ftkit.preparation.evaluation.passes import EvaluationPass, hash_of, hash_of_batch, hash_of_weights
 from ftkit.runtime.state.seeds import global_generators, seeded
 from ftkit.runtime.state.values import deserialize, serialize
@@ -54,7 +54,7 @@ def can_exchange(manager: Manager, *, with_shards: bool = False) -> bool:
     The ranks of a sharded replica need equal numbers of passes. `with_shards` says that they will get those.
     """
     runtime = adapter_interface(manager)
-    is_sharded = not with_shards and runtime.copies < manager.settings.group_world_size
+    is_sharded = not with_shards and holds_shards(manager)
     is_repeated = loops_of(manager).script.state is State.REPEATED_HEAD
     is_outside = runtime.closed or not manager.quorum_id or runtime.is_left_out(on_all_ranks=True)
     return not (is_sharded or is_repeated or is_outside or runtime.in_step or trains_locally(manager))

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from ftkit.data.sources.sharding import sharder_of, unsharded, world_size_of
 from ftkit.data.sources.streamed import iterate_whole
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import Manager, adapter_interface, holds_shards
 from ftkit.preparation.evaluation.division import DividedPass
 from ftkit.preparation.evaluation.sharded import ShardedPass
 from ftkit.preparation.parts.planned_sum import PlannedSum, evaluating, unused_sums
@@ -33,11 +33,10 @@ def is_loader(value: object) -> bool:
 
 def _pass_over(source: Any, manager: Manager, *, is_prepared: bool) -> DividedPass:
     """Return a pass. The ranks of a sharded replica get different batches only if its sampler says so."""
-    ranks = manager.settings.group_world_size
     sampler = None if is_prepared else sharder_of(source)
-    by_group = sampler is None or world_size_of(sampler) != ranks
+    by_group = sampler is None or world_size_of(sampler) != manager.settings.group_world_size
     with nullcontext() if source is None else unsharded(source):
-        if adapter_interface(manager).copies < ranks:
+        if holds_shards(manager):
             return ShardedPass(manager, source, lambda: None, by_group=by_group)
         return DividedPass(manager, source, lambda: None)
 

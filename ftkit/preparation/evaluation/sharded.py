@@ -29,7 +29,8 @@ class ShardedPass(DividedPass):
         if not can_exchange(self._manager, with_shards=True):
             return False
         settings = self._manager.settings
-        claim = self._claim([claims, settings.group_world_size, self._by_group])
+        can_divide = self._manager.num_participants() > 1 or not self._by_group
+        claim = self._claim([claims, settings.group_world_size, self._by_group]) if can_divide else ""
         is_equal = self._exchange(claim, plane=settings.group_rank)  # Only equal ranks hold equal shards.
         return is_equal and (self._by_group or self._exchange(hash_of(self._indices, claims)))
 
