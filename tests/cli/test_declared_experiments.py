@@ -58,6 +58,7 @@ def test_a_changed_declaration_is_refused_and_each_advice_works(start, edit, ran
 @pytest.mark.extended
 def test_a_rolling_update_changes_the_declaration_once_it_is_accepted(start, edit, own_etcd):
     env = {"FTKIT_ETCD": own_etcd.url, "FTKIT_JOB": "j", "FTKIT_CHECKPOINT_DIR": "saved"}
+    env["FTKIT_PLANNED_BATCH"] = "0"  # The script has no parts, and each replica trains alone for a while.
 
     def launch(name, *flags):
         return start("run", "--replica-id", name, *flags, "--", "train.py", 10**6, f"--name={name}", env=env)
