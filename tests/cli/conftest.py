@@ -61,9 +61,16 @@ class Running:
             lines.extend(line.rstrip("\n") for line in stream)
 
     def says(self, text: str, within_s: float = DEADLINE_S) -> None:
-        """Wait for a line that contains the text."""
+        """Wait for a line that contains the text, but not beyond the end of the output."""
+
+        def has_said() -> bool:
+            has_ended = not any(thread.is_alive() for thread in self._threads)
+            is_found = any(text in line for line in [*self.out, *self.err])
+            assert is_found or not has_ended, f"no {text!r}"
+            return is_found
+
         try:
-            eventually(lambda: any(text in line for line in [*self.out, *self.err]), repr(text), within_s)
+            eventually(has_said, repr(text), within_s)
         except AssertionError as error:
             raise AssertionError(f"{error} in this output:\n{self.text}") from None
 

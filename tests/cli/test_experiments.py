@@ -191,7 +191,8 @@ def test_each_advice_for_a_standalone_command_that_meets_a_live_job_works(start,
     (tmp_path / "hold").touch()
 
     def submit(*flags, **env):
-        return start("run", *flags, "--etcd", own_etcd.url, "train.py", env={"RATE": "1", **env})
+        env = {"RATE": "1", "FTKIT_PLANNED_BATCH": "0", **env}  # The default plan has no room for a joiner.
+        return start("run", *flags, "--etcd", own_etcd.url, "train.py", env=env)
 
     submit("--replica-id", "a").says("stepped", 120)
     refused = submit("--standalone")
