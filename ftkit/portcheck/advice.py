@@ -28,6 +28,10 @@ LOADER = (
 )
 SAMPLER = "the samples have another order, so keep the original's sampler and how it is seeded"
 SET_EPOCH = "each epoch begins with the same batch, so reshuffle as the original does, such as with set_epoch"
+REPEATS_ORDER = (
+    "the original begins each epoch with the same batch, whereas the port reshuffles; call the sampler's "
+    "set_epoch in the original"
+)
 ALL_DATA = "give the prepared loader all data, because ftkit divides it"
 DIVIDE = "let ftkit divide the data: pass {loader} a loader over all of it, or over ftkit.Lanes"
 INTERLEAVE = "pass interleave=True to ftkit.Lanes, or let each lane end"

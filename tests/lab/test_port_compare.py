@@ -808,3 +808,15 @@ def test_a_running_value_of_each_replica_is_named_under_a_planned_batch(error, e
     run = make(RunKind.STAND_IN, trained=lambda s: {GRADIENTS: tensor(error * s), WEIGHTS: tensor()})
     first = judge(planned, run)[0]
     assert (first.verdict, first.text.endswith(" Net.mean, total")) == (expected, True)
+
+
+@pytest.mark.parametrize(
+    ("repeating", "expected"),
+    [(RunKind.UNDISTURBED, advice.SET_EPOCH), (RunKind.REFERENCE, advice.REPEATS_ORDER)],
+)
+def test_the_script_that_repeats_its_first_epochs_order_is_told_to_call_set_epoch(repeating, expected):
+    def run(kind):
+        period = 5 if kind is repeating else 20
+        return make(kind, each=lambda s, process: {"batch": [2 * (s % period) + process], "is_indexed": True})
+
+    assert fix(run(RunKind.UNDISTURBED), run(RunKind.REFERENCE)) == expected

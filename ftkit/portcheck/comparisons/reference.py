@@ -248,13 +248,19 @@ def _size_fix(base: PortRun, ours: float, theirs: float) -> str:
     return size_fix(ours, theirs, groups, groups * base.plan.ranks)
 
 
+def _repeats_first_batch(run: PortRun, update: Update) -> bool:
+    return update.index > 0 and update.batch[:1] == run.updates[0, update.process].batch[:1]
+
+
 def _other_batch(base: PortRun, reference: PortRun, usual: Update, update: Update) -> Finding:
     """Explain why the port has another batch than the reference."""
     text = f"{BATCH} differs"
     sizes = (len(update.dealt or update.samples), len(usual.samples))
     ours, theirs = ({s for one in run.updates.values() for s in one.samples} for run in (base, reference))
-    if update.index and update.batch[:1] == base.updates[0, update.process].batch[:1]:
+    if _repeats_first_batch(base, update):
         return failure(update, text, advice.SET_EPOCH)
+    if _repeats_first_batch(reference, usual):
+        return failure(update, text, advice.REPEATS_ORDER)
     if base.plan.groups > 1 and reads_unprepared_loader(base):
         return failure(update, text, advice.LOADER)
     # With several passes in a step, the records hold the samples of only some.
