@@ -141,3 +141,25 @@ def test_a_small_state_stays_on_the_device_and_frozen_weights_cause_no_wait(monk
     before = costs()
     HostSavepoint(WriteHistory(), [net, optimizer], pins=True).add(net.state_dict())
     assert costs() - before == {"to host": 3 * 8}  # These are the checksums.
+
+
+@pytest.mark.gpu
+@emulated
+@pytest.mark.parametrize("on_device", [0, 5, 12])
+def test_a_gan_copies_its_state_to_the_host_once_per_iteration_except_what_fits_on_the_device(
+    on_device, monkeypatch
+):
+    """Each of the two models has two weights, and Adam adds two moments to each, which makes 12 tensors."""
+    size = 4 * WIDTH * WIDTH
+    monkeypatch.setattr(host_savepoint, "DEVICE_BYTES", on_device * size)
+    nets = [nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(2))).cuda() for _ in range(2)]
+    x, totals = torch.ones(2, WIDTH, device="cuda"), []
+    with ftkit.Manager(alone=True) as manager:
+        players = [ftkit.prepare(manager, net, torch.optim.Adam(net.parameters())) for net in nets]
+        for _ in manager.steps(7, count="iterations"):
+            totals.append(costs()["to host"])
+            for model, optimizer in players:
+                optimizer.zero_grad()
+                model(x).sum().backward()
+                optimizer.step()
+    assert (totals[-1] - totals[-2]) // size == 12 - on_device
