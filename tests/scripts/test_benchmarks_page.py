@@ -37,7 +37,7 @@ def test_every_table_stands_once_with_its_current_commands_and_names_what_it_has
         caption = text.splitlines()[-1]
         assert {len(row) for row in rows} == {len(table.columns)}
         assert text == script.render(table, dict(zip(table.rows, rows, strict=True)), caption)
-        assert re.match(r"ftkit \d\S+ ran with", caption)
+        assert re.match(rf"ftkit \d\S+ ran {re.escape(table.mode)}\.", caption)
 
 
 def test_every_section_of_the_page_has_figures(script):
