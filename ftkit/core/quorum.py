@@ -27,6 +27,9 @@ from ftkit.core.model import (
     Version,
 )
 
+TOO_FEW = "{} of at least {} replicas are ready"
+"""The reason for a wait that only another replica can end."""
+
 NUM_PROPOSERS = 3
 
 MAX_ABSENT = 100
@@ -223,7 +226,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     chosen = _admit(view, admissible, old, returning, policy)  # rule 5
     chosen = _within_reach(candidates, chosen, old, policy)
     if len(chosen) < policy.min_replicas:  # rule 3
-        return Wait(reason=f"{len(chosen)} of at least {policy.min_replicas} replicas are ready")
+        return Wait(reason=TOO_FEW.format(len(chosen), policy.min_replicas))
     best = max(candidates[r].version for r in chosen)
     if best < FRESH:
         return Wait(reason="no live member has a complete state; a replica that has one must join")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from ftkit.core.durations import duration
 from ftkit.core.events import SPARE
 from ftkit.core.exits import Kind
 from ftkit.core.goodput import Totals, describe
+from ftkit.core.quorum import TOO_FEW
 from ftkit.keeper.status_pipe import (
     Alone,
     EtcdProbe,
@@ -263,6 +264,11 @@ class StatusTracker:
                 group.reported.add(_kind(why))
                 waiting.setdefault(why, []).append(name)
         return lines + [f"{', '.join(names)}: {why}" for why, names in waiting.items()]
+
+    def are_too_few(self, names: Collection[str]) -> bool:
+        """Return whether these groups are ready, and lack only as many replicas as the others would add."""
+        reasons = {TOO_FEW.format(len(names), num) for num in range(len(names) + 1, len(self.groups) + 1)}
+        return any(self.groups[name].runs and self.groups[name].why in reasons for name in names)
 
     def have_all_left(self) -> bool:
         """Return True if every replica group has left on request without completing training."""

@@ -83,6 +83,22 @@ class LaunchSummary:
                 name: NodeExit(0, end.why) for name, end in self.exits.items() if end.why == DECLINED
             }
 
+    def missed(self) -> str | None:
+        """Return a group that was given up, if the remaining ones cannot train without it."""
+        if self._signals or any(end.ends_host for end in self.exits.values()):
+            return None
+        failed = [name for name, end in self.exits.items() if end.code not in (0, LEFT_EXIT)]
+        return failed[0] if failed and self._status.are_too_few(self._remaining()) else None
+
+    def would_lose_state(self) -> bool:
+        """Return whether a remaining group has trained, and has no directory for a checkpoint."""
+        return any(
+            view.position[1] and not view.directory for view in map(self._status.view, self._remaining())
+        )
+
+    def _remaining(self) -> list[str]:
+        return [name for name in self._status.groups if name not in self.exits]
+
     def _last_exception(self) -> list[str]:
         """Repeat the traceback of the first group that was given up, because later output has buried it."""
         for name, end in self.exits.items():

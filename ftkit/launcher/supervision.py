@@ -16,11 +16,13 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from ftkit.cloud_notices import Notices
 from ftkit.config import Settings
 from ftkit.config.deadline import Deadline, limit_deadline, request_checkpoint
 from ftkit.etcd.ports import free_port
-from ftkit.keeper.status_pipe import Raised, TrainerStarted
+from ftkit.keeper.status_pipe import Raised, Remark, TrainerStarted
 from ftkit.launcher.directory import WorkingDirectory
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.health import HealthCheck
@@ -43,6 +45,12 @@ from ftkit.launcher.status_pipe import StatusReader
 from ftkit.launcher.summary import LaunchSummary, has_failed_late
 from ftkit.telemetry.event_log import Event
 from transport.threads import start_daemon
+
+_KEEPS_STATE = (
+    "the other replicas cannot train without {}, and have no checkpoint_dir for their state. They wait for "
+    "quorum_timeout, so that you can start another replica with `ftkit run`. To give up that state, stop "
+    "this command"
+)
 
 
 @dataclass(frozen=True)
@@ -147,6 +155,7 @@ class Launcher:
         for group in self._groups:
             self._observe(group, now)
             self._tick(group, now)
+        self._end_futile_wait(now)
         self._keep_check()
         if self._places is not None:
             self._places.follow(first)
@@ -257,6 +266,18 @@ class Launcher:
         if machine.phase is NodePhase.RUNNING and machine.node == 0:
             machine.attempt.hear_keeper(self._status.view(machine.name), now)
         machine.attempt.see_suspended([r for r, one in group.running.items() if one.is_suspended], now)
+
+    def _end_futile_wait(self, now: float) -> None:
+        """End a job that waits for a group which this command has given up, unless that loses its state."""
+        is_whole_job = (self._context.settings.expected_replicas or 0) <= len(self._groups)
+        if not is_whole_job or (name := self._summary.missed()) is None:
+            return
+        if self._summary.would_lose_state():
+            self._say(*self._status.receive(Remark(_KEEPS_STATE.format(name)), now))
+        else:
+            self._say(f"the other replicas cannot train without {name}, so they leave")
+            self._summary.exits[name] = replace(self._summary.exits[name], ends_host=True)
+            self._stop_groups(None)
 
     def _checking(self) -> list[NodeMachine]:
         return [group.machine for group in self._groups if group.machine.phase is NodePhase.CHECKING]

@@ -181,3 +181,16 @@ def test_the_survivors_of_a_loss_are_named_once_with_their_step() -> None:
     assert not status.receive(Trains("a", 43), 100.2)
     status.receive(QuorumFormed("a", 3, 3, ("a", "b", "c")), 110.0)
     assert not status.receive(Trains("a", 90), 110.1), "a join is no loss"
+
+
+@pytest.mark.parametrize(
+    ("ready", "needed", "expected"),
+    [(2, 3, True), (1, 3, False), (3, 4, False), (2, 4, False)],
+    ids=["all are ready", "one may still return", "another command helps", "another command is needed"],
+)
+def test_the_remaining_groups_are_too_few_only_if_the_job_lacks_nothing_but_the_others(
+    ready: int, needed: int, expected: bool
+) -> None:
+    status = begun("a", "b", "c")
+    status.receive(GroupWaits("a", f"{ready} of at least {needed} replicas are ready"), 20.0)
+    assert status.are_too_few(["a", "b"]) == expected
