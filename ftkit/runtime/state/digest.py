@@ -183,7 +183,11 @@ def total(
 
 
 def _sum_elements(tensor: torch.Tensor) -> int:
-    return int(_flat(tensor).view(_HALVES.get(tensor.dtype.itemsize, torch.uint8)).sum())
+    return int(_as_integers(tensor).sum())
+
+
+def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
+    return _flat(tensor).view(_HALVES.get(tensor.dtype.itemsize, torch.uint8))
 
 
 def large_frozen(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
@@ -253,9 +257,9 @@ def has_same_bits(one: Any, other: Any) -> bool:
         return False
     if not isinstance(one, torch.Tensor):
         return bool(one.tobytes() == other.tobytes())
-    ours, theirs = ([_flat(part).view(torch.uint8) for part in plain_tensors([t])] for t in (one, other))
+    ours, theirs = ([*map(_as_integers, plain_tensors([t]))] for t in (one, other))
     return len(ours) == len(theirs) and all(
-        a.equal(b.to(a.device)) for a, b in zip(ours, theirs, strict=True)
+        a.dtype == b.dtype and a.equal(b.to(a.device)) for a, b in zip(ours, theirs, strict=True)
     )
 
 
