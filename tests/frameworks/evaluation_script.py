@@ -37,7 +37,9 @@ parser.add_argument(
     "--by-rank", action="store_true", help="a sampler divides the evaluation within a replica"
 )
 parser.add_argument("--draws", action="store_true", help="one late batch draws a random number")
+parser.add_argument("--in-state", action="store_true", help="a dict in the state counts the samples")
 args = parser.parse_args()
+tally = {"samples": 0}
 calls = []
 """The names of the calls that the script has begun after its training."""
 
@@ -83,6 +85,7 @@ class Net(nn.Module):
             say(evaluated=number.tolist(), during=calls[-1] if calls else None)
             if args.draws and 20 in number:
                 torch.rand(())
+            tally["samples"] += len(number)
             if args.by_hand:
                 self.collected += number.tolist()
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
@@ -218,7 +221,7 @@ def objects(net):
 
 def with_loop(net):
     *trained, held_out = objects(net)
-    with ftkit.Manager() as manager:
+    with ftkit.Manager(state={"tally": tally} if args.in_state else None) as manager:
         own_loop(net, manager, manager.epochs(2), *ftkit.prepare(manager, *trained), held_out)
 
 
@@ -255,4 +258,4 @@ def with_fabric(net):
 
 sys.stdout = sys.stderr
 globals()[f"with_{args.interface}"](Net())
-say(done=True)
+say(done=True, tally=tally["samples"])

@@ -96,6 +96,11 @@ def test_a_model_that_collects_its_outputs_sees_all_samples_in_order_on_each_rep
     assert [row["collected"] for one in survivors for row in one.rows() if "found" in row] == [SAMPLES] * 4
 
 
+def test_a_loop_that_changes_the_state_leaves_it_equal_on_all_replicas(run):
+    survivors, _ = run("loop", "--in-state")
+    assert [one.rows()[-1]["tally"] for one in survivors] == [2 * len(SAMPLES)] * 2
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("interface", ["accelerate", "fabric"])
 def test_an_own_loop_divides_a_loader_that_its_framework_has_prepared(run, interface):

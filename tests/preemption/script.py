@@ -88,7 +88,8 @@ class Run:
             self.samples = [] if passes_of(self.manager).stands_in else index.tolist()
             self.epoch = epoch
             time.sleep(0.1)
-        if self.manager.current_step() >= self.args.step:
+        is_first = not torch.is_grad_enabled() and index[0] < BATCH  # One replica may evaluate that alone.
+        if self.manager.current_step() >= self.args.step and not is_first:
             self.reach("step" if torch.is_grad_enabled() else "validation")
         if self.has_waited and self.args.moment == "validation" and not torch.is_grad_enabled():
             time.sleep(0.4)

@@ -22,6 +22,7 @@ import msgspec
 
 from ftkit.core.script_states import State
 from ftkit.manager import Manager, adapter_interface, holds_shards, loops_of, state_of, trains_locally
+from ftkit.preparation.evaluation.effects import effects_on_state
 from ftkit.preparation.evaluation.passes import EvaluationPass, hash_of, hash_of_batch, hash_of_weights
 from ftkit.runtime.state.seeds import global_generators, seeded
 from ftkit.runtime.state.values import deserialize, serialize
@@ -121,6 +122,10 @@ class DividedPass(EvaluationPass):
             return ""
         weights = hash_of_weights(state_of(self._manager).models())
         return hash_of(self._manager.current_step(), weights, self._indices, claims)
+
+    def _describe(self) -> object:
+        """Include the state, which would differ between the replicas if a batch changed it."""
+        return super()._describe(), effects_on_state(state_of(self._manager))
 
     def _probes(self) -> bool:
         """Return whether this rank evaluates the first batch before its peers do."""

@@ -18,6 +18,8 @@ from torch.utils.data import Dataset
 from ftkit.algorithms.torch_inside import versions
 from ftkit.runtime.state.digest import checksums
 from ftkit.runtime.state.hidden import attributes_of
+from ftkit.runtime.state.objects import PlainDict
+from ftkit.runtime.state.registry import StateRegistry
 
 _LIBRARIES = ("ftkit.", "lightning.", "pytorch_lightning.", "accelerate.", "torch.optim.", "logging", "tqdm")
 """These packages hold clocks and the state of their loops, but no outputs of a script."""
@@ -68,6 +70,16 @@ def effects_on(
                 found.append(len(members))
                 queue.extend(members)
     return found
+
+
+def effects_on_state(state: StateRegistry) -> list[object]:
+    """Describe the objects in the state. Of a model, only the buffers count, because FSDP2 swaps weights."""
+    models = state.models()
+    items = [
+        one.state_dict() if isinstance(one, PlainDict) else one for one in state.objects.by_name.values()
+    ]
+    buffers = [buffer for model in models for buffer in model.buffers()]
+    return effects_on([*items, buffers], skipped=models, most=MOST_VALUES)
 
 
 def _members(value: object, *, has_counters: bool) -> Any:
