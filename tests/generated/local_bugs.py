@@ -16,7 +16,7 @@ BUGS = {
     # A joiner silently keeps its own state if the model is sharded.
     "no-sharded-state": (ScriptState, "receive", "= lent", "= None if self.sharded else lent"),
     # A joiner counts its peer's iteration a second time.
-    "counted-twice": (ScriptState, "reach", "if not isinstance(item, TENSOR_HOLDERS):", "if False:"),
+    "counted-twice": (ScriptState, "reach", "pending.objects.restore()", "pass"),
     # The peers wait for a stuck replica without a limit.
     "endless-wait": (Lateness, "check", "progress.note_overdue(since)", "pass"),
     # A resume skips the rest of the saved iteration, and thus one step of the script's scheduler.

@@ -98,7 +98,7 @@ def test_the_score_does_not_count_an_inconclusive_or_crashed_check_as_a_find(all
     ("spec", "right", "wrong", "kind"),
     [
         (Spec(ema=True, faults=(Fault("error", 5),)), 'manager.register_state({"ema": ema})', "", "ema"),
-        (Spec(loader="shuffle", seeding="none"), "loader = ftkit.prepare(manager, loader)", "", "epochs"),
+        (Spec(loader="shuffle", seeding="none"), "[:32]", "[:24]", "epochs"),
         (
             # A victim that returns in the first epoch would compute the right value by itself.
             Spec(head=("anneal",), faults=(Fault("kill", 6),)),
