@@ -20,6 +20,7 @@ from ftkit.data.discovery.division import Division
 from ftkit.data.discovery.division_policy import DivisionPolicy
 from ftkit.data.discovery.order_check import OrderCheck
 from ftkit.data.discovery.stream_check import StreamCheck
+from ftkit.data.discovery.wrappers import attribute_of_loader, outputs_of
 from ftkit.data.lanes.source import laned_loader
 from ftkit.data.planner import Unplanned
 from ftkit.data.positions import OwnPositions, parts_of
@@ -31,6 +32,7 @@ from ftkit.data.sources.indexed import IndexedEpoch, IndexedSource, batch_size_o
 from ftkit.data.sources.replay import Replay
 from ftkit.data.sources.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
 from ftkit.data.sources.streaming_libraries import library_of, undivide
+from ftkit.data.sources.wrapped import WrappedLoader
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, loops_of, state_of
@@ -85,7 +87,9 @@ class Epochs(Feature):
         if self.division.has_shares:
             self._splits = None
             self._is_plain = True
-        self._use(loader)
+        self._within = attribute_of_loader(loader) if is_plain and not self.division.has_shares else None
+        """The attribute in which a wrapper has an indexed loader."""
+        self._use(loader, self._within if self._may_unwrap(loader) else None)
         self._runtime.add_feature(self)
         self._accounted = Place()
         """The place after the latest commit. It is equal on all ranks."""
@@ -124,7 +128,16 @@ class Epochs(Feature):
         if self.division.has_shares:
             self._shares.compare_lengths(loader)
 
-    def _use(self, loader: Any) -> None:
+    def _may_unwrap(self, loader: Any) -> bool:
+        """Return whether a wrapper treats each batch by itself, and alike on all ranks of this replica."""
+        if self._within is None or (self.division.compares and not self._is_measured):
+            return False
+        outputs = outputs_of(loader, self._within)
+        found = self.division.gather(outputs, list[int]) if self.division.compares else [outputs]
+        return bool(outputs) and all(one == outputs for one in found)
+
+    def _use(self, loader: Any, within: str | None = None) -> None:
+        """Choose the source. With `within`, it reads the indexed loader in that attribute of a wrapper."""
         split = None
         planned = self._planned_size()
         laned = laned_loader(loader)
@@ -140,6 +153,8 @@ class Epochs(Feature):
         self.loader, inner = loader, inner_loader(loader)
         self._positions = OwnPositions(inner, self._name)
         self.source: IndexedSource | StreamedSource
+        if within is not None:
+            loader = inner = WrappedLoader(loader, within)
         dataset = getattr(inner, "dataset", inner)
         # No framework divides these streams, and they divide themselves only within a replica group.
         is_library = bool(library_of(dataset)) and not sharding.has_indices(inner)
@@ -582,6 +597,10 @@ class Epochs(Feature):
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""
         state = BATCHES.read(state, self._world_size)
+        is_indexed = "has_begun" in state.get("order", ())
+        if self._within is not None and is_indexed != isinstance(self.source, IndexedSource):
+            self.close()  # The job keeps the way in which it has begun to read its wrapper.
+            self._use(self.loader, self._within if is_indexed else None)
         self._positions.load(state)
         if "batches" not in state:
             self.move_to(self._released_place(state))

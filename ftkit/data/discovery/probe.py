@@ -56,6 +56,15 @@ def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
     return replace(read(spread, is_seeded=is_seeded), length=size)
 
 
+def first_batches(loader: Any) -> list[Any]:
+    """Load the first batches of an indexed loader, with the same seeds on all ranks."""
+    with undone(loader) as generators:
+        _set_up(loader, is_seeded=True)
+        for generator in generators:
+            generator.seed(0)
+        return [*_load(loader, [*map(copy.copy, islice(sharding.samplers_of(loader)[0], BATCHES))], [])]
+
+
 def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:
     """Return a reading of a loader. Without `loads`, a sampler's indices stand for the samples."""
     try:

@@ -32,6 +32,7 @@ from ftkit.data.sources import ranks, resizing, sharding
 from ftkit.data.sources.order import CHUNK, BatchOrder, LazyOrder, limit_of
 from ftkit.data.sources.prefetch import Plan, Prefetcher
 from ftkit.data.sources.replay import Replay
+from ftkit.data.sources.wrapped import WrappedLoader
 from ftkit.runtime.state.seeds import SeedingIndices
 
 _USUAL_BATCH_SIZE = 32
@@ -88,6 +89,7 @@ class IndexedEpoch:
 
         def plan() -> Plan:
             for at, indices in batches():
+                self._source.expect(key_of(at))
                 yield at, SeedingIndices(key_of(at), indices) if self.has_workers else indices
 
         return self._source.load(self, position, plan)
@@ -298,6 +300,11 @@ class IndexedSource:
     def has_workers(self) -> bool:
         """Whether other processes load the batches."""
         return bool(self._loader.num_workers)
+
+    def expect(self, key: str) -> None:
+        """Record the seed of the batch that the loader requests next."""
+        if isinstance(self._loader, WrappedLoader):
+            self._loader.expect(key)
 
     def load(self, epoch: IndexedEpoch, position: int, plan: Callable[[], Plan]) -> Any:
         """Load the batch at `position` through the user's DataLoader. `plan` begins with that batch."""

@@ -25,6 +25,7 @@ from ftkit.algorithms.torch_inside import stop_workers
 from ftkit.data.proxy import patched
 from ftkit.data.randomness import generator_from
 from ftkit.data.sources.sharding import index_attribute
+from ftkit.data.sources.wrapped import WrappedLoader
 from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.errors import ConfigError
 
@@ -160,10 +161,11 @@ class Prefetcher:
                 if is_new and loader.persistent_workers:
                     self._persistent = getattr(loader, KEPT_ITERATOR)
             if batch is _MISSING or not self._requests.in_flight:
+                kind = type(loader.wrapper if isinstance(loader, WrappedLoader) else loader)
                 raise ConfigError(
-                    f"{type(loader).__name__}.__iter__ does not yield one batch for each batch of its "
-                    "sampler, so its batches cannot be assigned to replicas; filter or repeat batches in the "
-                    "sampler instead"
+                    f"{kind.__name__}.__iter__ does not yield one batch for each batch of its sampler, so "
+                    "its batches cannot be assigned to replicas; filter or repeat batches in the sampler "
+                    "instead"
                 )
         except BaseException:
             self.close()  # a worker may have died, so the next attempt starts new workers

@@ -1,0 +1,106 @@
+"""Measure whether a wrapper treats each batch of its loader by itself, so that a rank can load only its own.
+
+Any other wrapper is read as a stream, of which each rank loads all batches.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import cycle, islice
+from operator import is_
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from ftkit.data.copying import deep_copy_of
+from ftkit.data.discovery import probe
+from ftkit.data.discovery.stream_check import hash_of
+from ftkit.data.discovery.undo import can_repeat, undone
+from ftkit.data.proxy import length_of
+from ftkit.data.sources.indexed import has_order
+from ftkit.data.sources.sharding import sharder_of
+from ftkit.data.sources.wrapped import pass_through
+from ftkit.runtime.state.seeds import global_generators, restored
+
+logger = logging.getLogger(__name__)
+
+_BATCHES = 8
+"""How many batches the wrapper gets in a row. It must read fewer than these ahead."""
+_OWN_EPOCHS = ("set_epoch", "state_dict", "__next__")
+"""A wrapper with one of these methods keeps a position or an epoch of its own."""
+
+
+def attribute_of_loader(wrapper: Any) -> str | None:
+    """Return the attribute in which a wrapper has its only loader, if that has all data and equal length."""
+    if isinstance(wrapper, DataLoader) or any(hasattr(type(wrapper), name) for name in _OWN_EPOCHS):
+        return None
+    found = {
+        name: one for name, one in getattr(wrapper, "__dict__", {}).items() if isinstance(one, DataLoader)
+    }
+    if len(found) != 1:
+        return None
+    [(name, loader)] = found.items()
+    is_whole = getattr(sharder_of(loader), "num_replicas", 1) == 1
+    is_plain = type(loader) is DataLoader and has_order(loader)
+    return name if is_plain and is_whole and len(loader) == length_of(wrapper) else None
+
+
+class _Feed:
+    """Yields copies of some batches, and records which thread reads each. It has no loader's attributes."""
+
+    def __init__(self, batches: Sequence[Any]) -> None:
+        self._batches = batches
+        self.threads: list[int] = []
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch in self._batches:
+            self.threads.append(threading.get_ident())
+            yield deep_copy_of(batch)
+
+
+def outputs_of(wrapper: Any, name: str) -> list[int]:
+    """Return hashes of the wrapper's outputs for some batches, or none unless each depends only on its batch.
+
+    Ranks get equal hashes unless their data or their wrappers differ.
+    """
+    loader = getattr(wrapper, name)
+    try:
+        if can_repeat(loader):
+            batches = [*islice(cycle(probe.first_batches(loader)), _BATCHES)]
+            with undone(wrapper), restored(global_generators()):
+                return _compare(wrapper, name, batches)
+    except Exception:  # The wrapper may need more of its loader than the batches.
+        logger.info(
+            "a trial of %s has failed, so it is read as a stream", type(wrapper).__name__, exc_info=True
+        )
+    return []
+
+
+def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
+    """Compare the outputs for the batches in a row with those for each batch alone."""
+    before = dict(vars(wrapper))
+    keys = [*map(str, range(len(batches)))]
+    feed = _Feed(batches)
+    together = []
+    for output in islice(pass_through(wrapper, name, feed, deque(keys)), len(batches) + 1):
+        if not together and len(feed.threads) == len(batches):
+            return []
+        together.append(hash_of(output))
+    has_changed = before.keys() != vars(wrapper).keys() or not all(
+        map(is_, before.values(), map(vars(wrapper).get, before))
+    )
+    is_readable = len({*together}) > 1  # Equal hashes could not show a change of the order.
+    if has_changed or not is_readable or {*feed.threads} != {threading.get_ident()}:
+        return []
+    alone = [
+        hash_of(output)
+        for batch, key in zip(batches, keys, strict=True)
+        for output in islice(pass_through(wrapper, name, _Feed([batch]), deque([key])), 2)
+    ]
+    return together if together == alone and len(together) == len(batches) else []
