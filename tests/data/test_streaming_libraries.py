@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -39,16 +40,23 @@ def packages(tmp_path_factory):
 def test_each_epoch_has_each_sample_once_in_a_new_order(
     packages, tmp_path, etcd_url, job, library, way, ranks
 ):
-    assert train(packages, tmp_path, etcd_url, job, library, way, ranks) == 0
+    code, epochs = train(packages, tmp_path, etcd_url, job, library, way, ranks)
+    assert code == 0
+    assert [*map(sorted, epochs)] == [[*range(512)]] * 3
+    assert len({*map(tuple, epochs)}) == 3
 
 
 def test_the_order_check_stops_a_joiner_whose_counters_are_not_restored(packages, tmp_path, etcd_url, job):
-    train(packages, tmp_path, etcd_url, job, "litdata", "unrestored", 1)
+    """The survivor's batch shrinks, so its loops are shorter than the passes over the data."""
+    _, epochs = train(packages, tmp_path, etcd_url, job, "litdata", "unrestored", 1)
+    samples = [*chain.from_iterable(epochs)]
+    assert sorted(samples[:512]) == sorted(samples[512:1024]) == [*range(512)]
+    assert len({*samples[1024:]}) == len(samples) - 1024
     assert "yields other batches" in (tmp_path / "stopped").read_text()
 
 
 def train(packages, tmp_path, etcd_url, job, library, way, ranks):
-    """Run the job, check the samples of its epochs, and return the launcher's exit code."""
+    """Run the job, and return the launcher's exit code and the samples of each epoch."""
     env = os.environ | {"PYTHONPATH": packages, "OMP_NUM_THREADS": "1"}
     script = [Path(__file__).with_name("streaming_script.py"), tmp_path, library]
     subprocess.run([sys.executable, *script, "write"], env=env, check=True)
@@ -56,7 +64,4 @@ def train(packages, tmp_path, etcd_url, job, library, way, ranks):
     ran = subprocess.run([sys.executable, *launch.split(), *script, way], env=env, cwd=tmp_path, check=False)
     assert (tmp_path / "killed").exists()
     rows = sorted(map(json.loads, (tmp_path / "trained").read_text().splitlines()))
-    epochs = [[x for _, at, ids in rows if at == epoch for x in ids] for epoch in range(3)]
-    assert [*map(sorted, epochs)] == [[*range(512)]] * 3
-    assert len({*map(tuple, epochs)}) == 3
-    return ran.returncode
+    return ran.returncode, [[x for _, at, ids in rows if at == epoch for x in ids] for epoch in range(3)]

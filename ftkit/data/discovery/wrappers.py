@@ -87,7 +87,7 @@ def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
     before = dict(vars(wrapper))
     keys = [*map(str, range(len(batches)))]
     feed = _Feed(batches)
-    together = []
+    together: list[int] = []
     for output in islice(pass_through(wrapper, name, feed, deque(keys)), len(batches) + 1):
         if not together and len(feed.threads) == len(batches):
             return []
