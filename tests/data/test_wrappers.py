@@ -195,6 +195,19 @@ def test_any_other_wrapper_is_read_as_a_stream_and_the_trial_leaves_no_trace(met
     assert (vars(wrapper), random.getstate(), torch.get_rng_state().tolist()) == before
 
 
+@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_a_dataset_with_a_generator_of_its_own_is_read_as_a_stream(workers):
+    class Private(Augmented):
+        def __init__(self):
+            self.generator = random.Random(0)
+
+        def __getitem__(self, index):
+            return ROWS[index] + self.generator.random()
+
+    assert not outputs_of(Ahead(DataLoader(Private(), 4, num_workers=workers)), "loader")
+    assert outputs_of(Ahead(DataLoader(Augmented(), 4, num_workers=workers)), "loader")
+
+
 def test_a_wrapper_that_drops_a_late_batch_is_told_what_to_do():
     class Filter(Ahead):
         def __iter__(self):

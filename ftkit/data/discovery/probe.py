@@ -26,6 +26,7 @@ from ftkit.data.sources import sharding
 from ftkit.data.sources.prefetch import Prefetcher
 from ftkit.data.sources.streamed import iterate
 from ftkit.data.torch_inside import KEPT_ITERATOR
+from ftkit.runtime.state.seeds import SeedingIndices, global_generators, seed
 
 logger = logging.getLogger(__name__)
 
@@ -57,12 +58,19 @@ def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
 
 
 def first_batches(loader: Any) -> list[Any]:
-    """Load the first batches of an indexed loader, with the same seeds on all ranks."""
+    """Load an indexed loader's first batches, and then the first again. Each gets the same global seeds."""
     with undone(loader) as generators:
         _set_up(loader, is_seeded=True)
         for generator in generators:
             generator.seed(0)
-        return [*_load(loader, [*map(copy.copy, islice(sharding.samplers_of(loader)[0], BATCHES))], [])]
+        chosen = [*map(copy.copy, islice(sharding.samplers_of(loader)[0], BATCHES))]
+        chosen = [SeedingIndices("", one) if loader.num_workers else one for one in chosen + chosen[:1]]
+        found = []
+        seed("", global_generators())
+        for batch in _load(loader, chosen, []):
+            found.append(batch)
+            seed("", global_generators())
+        return found
 
 
 def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:

@@ -71,15 +71,18 @@ def outputs_of(wrapper: Any, name: str) -> list[int]:
     """
     loader = getattr(wrapper, name)
     try:
-        if can_repeat(loader):
-            batches = [*islice(cycle(probe.first_batches(loader)), _BATCHES)]
-            with undone(wrapper), restored(global_generators()):
-                return _compare(wrapper, name, batches)
+        if not can_repeat(loader):
+            return []
+        *batches, again = probe.first_batches(loader)
+        if hash_of(again) != hash_of(batches[0]):  # A dataset's own generator is exact only in a stream.
+            return []
+        with undone(wrapper), restored(global_generators()):
+            return _compare(wrapper, name, [*islice(cycle(batches), _BATCHES)])
     except Exception:  # The wrapper may need more of its loader than the batches.
         logger.info(
             "a trial of %s has failed, so it is read as a stream", type(wrapper).__name__, exc_info=True
         )
-    return []
+        return []
 
 
 def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
