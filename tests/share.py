@@ -23,6 +23,7 @@ _ROW = "test_a_fixed_row_equals_plain_torch"
 ALWAYS = {
     # Each of these guards against a wrong training result that no cheap test would notice.
     "test_a_head_that_only_one_replica_has_run_has_one_effect",
+    "test_a_loop_that_changes_the_state_leaves_it_equal_on_all_replicas",
     "test_the_peers_of_a_trainer_that_misses_a_commit_share_their_tail_and_stop_together",
     "test_an_own_loop_that_misses_a_commit_runs_the_tail_with_its_peers",
     "test_a_joiner_in_a_validation_gets_the_rest_of_the_tail_under_a_framework",
