@@ -315,6 +315,7 @@ class Member:
 
     def _on_entered(self, event: ev.Entered) -> None:
         self._entered = event
+        self._repeat.clear("waiting")  # The next wait is news, whatever its reason.
         if self.following is not None and event.quorum_id in self._offered:
             self._run(self._offered[event.quorum_id])
         if self.running is not None and self.running.id == event.quorum_id:

@@ -457,3 +457,16 @@ def test_a_complaint_outlives_the_abort_that_replaces_it() -> None:
     assert talk.machine.complaint() == 1
     talk.change("abort", "", None)
     assert talk.machine.complaint() == 0
+
+
+def test_a_later_wait_is_reported_although_the_last_one_had_the_same_reason(monkeypatch) -> None:
+    """A launcher reads from that reason that its job cannot continue."""
+    monkeypatch.setattr("tests.core.talk.POLICY", msgspec.structs.replace(POLICY, min_replicas=2))
+    talk = Talk()
+    for number, version in enumerate([FRESH, Version(1, 5)], 1):
+        effects = talk.hear(ev.Want(version=version)) + talk.hear(ev.Held(talk.machine.ticket))
+        assert ev.Waiting("1 of at least 2 replicas are ready") in effects
+        talk.change("members", "b", record("b"))
+        talk.change("epoch", "", quorum(number, "ab", version))
+        talk.hear(ev.Entered(number, Version(number, 1)))
+        talk.change("members", "b", None)
