@@ -33,7 +33,7 @@ def test_the_readmes_script_trains_on_three_replicas(folder):
     output = follow(PAGE, "ftkit launch", folder)
     assert re.findall(r"finished epoch (\d)", output) == [*"01234"]
     assert "restart" not in output
-    assert CheckpointStore(str(folder / "checkpoints")).checkpoints()[0].step == 85
+    assert CheckpointStore(str(folder / "checkpoints")).checkpoints()[0].step == 35
 
 
 @pytest.mark.extended

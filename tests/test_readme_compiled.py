@@ -75,7 +75,7 @@ transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).
 EDITS = {
     "planned_world_size=6": "planned_world_size=2",
     "torch.nn.Linear(1, 2)": "torch.compile(Network().to(DEVICE), backend=BACKEND)",
-    "epochs(5)": "epochs(3)",
+    "epochs(5)": "epochs(8)",
     "model(part).square().mean().backward()": "with torch.autocast(DEVICE, torch.bfloat16):\n"
     "                loss = model(part.to(DEVICE)).square().mean()\n"
     "            loss.backward()",

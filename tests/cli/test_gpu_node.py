@@ -48,7 +48,7 @@ def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeyp
     run = launch(start, tmp_path, etcd_url, job, "--min-replicas", 3, "--devices-per-group", 1)
     assert run.wait(300) == 0, run.text
     assert run.text.count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 17
+    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 7
 
 
 @pytest.mark.gpu

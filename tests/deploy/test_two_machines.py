@@ -25,7 +25,7 @@ ENDING = "if manager.writer:\n    torch.save(model.state_dict(), 'final.pt')\n"
 
 @pytest.mark.parametrize("page", ["../README.md", "tutorial.md"], ids=["readme", "tutorial"])
 def test_the_job_ends_with_the_weights_of_one_process(page, tmp_path):
-    script = snippets(page)[0].replace("epochs(5)", "epochs(20)").replace("= 4, 2", "= 16, 2")
+    script = snippets(page)[0].replace("epochs(5)", "epochs(50)").replace("= 4, 2", "= 16, 2")
     script = "import os, time\n" + re.sub(STEP, PAUSE, script) + ENDING
 
     def shell(host, *starts):

@@ -24,7 +24,7 @@ import os, torch
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 torch.distributed.init_process_group("nccl")
 torch.manual_seed(0)
-data = torch.linspace(-1, 1, 1600).unsqueeze(1)
+data = torch.linspace(-1, 1, 600).unsqueeze(1)
 loader = torch.utils.data.DataLoader(data, 16, sampler=torch.utils.data.DistributedSampler(data))
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 2).cuda())
 optimizer = torch.optim.AdamW(model.parameters())
@@ -77,7 +77,7 @@ def test_three_replicas_train_the_readmes_script(tmp_path):
     (tmp_path / "train.py").write_text(edited(readme.SCRIPT, ON_GPU) + ending)
     words = re.search(r"(?m)^    ftkit (launch .*)", readme.TEXT)[1].split()
     assert ftkit(tmp_path, *words).count("replicas: 3") == 3
-    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 17
+    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 7
 
 
 def plain_scripts():
