@@ -18,7 +18,7 @@ from tests.support.titan import PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+EXAMPLES = Path(__file__).parents[2] / "examples"
 SMALL = ("--context", 16, "--batch-size", 1)
 
 
@@ -47,7 +47,7 @@ def test_the_torchtitan_model_survives_a_kill_in_a_plain_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", install_apart(tmp_path / "packages", *PACKAGES), prepend=os.pathsep)
-    train(tmp_path / "log", SCRIPTS / "train_titan.py", steps=15, kill_at="step 10:")
+    train(tmp_path / "log", EXAMPLES / "train_titan.py", steps=15, kill_at="step 10:")
 
 
 @pytest.mark.skipif(not find_spec("torchtitan_recipes"), reason="needs torchtitan 0.4, and so torch 2.15")
@@ -55,6 +55,6 @@ def test_the_torchtitan_model_survives_a_kill_in_a_plain_loop(
 def test_the_torchtitan_trainer_survives_a_kill_and_resumes_from_a_checkpoint(
     tmp_path: Path, how: str
 ) -> None:
-    words = (SCRIPTS / "train_titan_recipe.py", how, "--checkpoint", tmp_path / "saved")
+    words = (EXAMPLES / "train_titan_recipe.py", how, "--checkpoint", tmp_path / "saved")
     assert "healed to" in train(tmp_path / "log", *words, steps=10, kill_at="step:  3")
     assert "Training starts at step 11" in train(tmp_path / "later", *words, steps=12)
