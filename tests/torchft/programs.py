@@ -20,7 +20,6 @@ import importlib
 import json
 import multiprocessing
 import os
-import re
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -49,6 +48,9 @@ NAMED = {
     ("pause", "one_between_steps"): "train_1 hangs: no progress",
 }
 """The words with which ftkit names the difference that a feature makes."""
+
+REFUSED = {"group": "Group overrides allreduce", "transport": "Transport overrides send_checkpoint"}
+"""The words with which ftkit refuses a subclass, before any replica has trained."""
 
 
 def use(packages):
@@ -106,6 +108,7 @@ def run(packages, program, folder, size=2):
     return {
         "ends": [json.loads(end.read_text()) if end.exists() else None for end in ends],
         "called": [name for name in ("sent", "voted") if (folder / name).exists()],
+        "has_trained": any(folder.glob("trained.*")),
         "is_late": ends[0].exists() and replicas[-1].exitcode == 0 and not (folder / "trained.1").exists(),
         "said": "".join((folder / f"{number}.log").read_text() for number in range(size)),
     }
@@ -119,19 +122,16 @@ def judge(program, theirs, ours, run_alone):
     """Return the verdict and its evidence. `run_alone` runs a program on one torchft replica."""
     if are_equal(*theirs["ends"], *ours["ends"]) and theirs["called"] == ours["called"]:
         return "same", ""
+    if (words := REFUSED.get(program["subclass"])) and words in ours["said"] and not ours["has_trained"]:
+        return "named", words
     for (name, value), words in NAMED.items():
         if program[name] == value and words in ours["said"]:
             return "named", words
     if theirs["is_late"] or ours["is_late"]:
         return "void", ""
-    # The warning of an override excuses only the lack of that override.
-    ignored = re.search(r"(Group|Transport|Manager) overrides \w+", ours["said"])
-    plain = program | {"pause": None, "spares": None} | ({"subclass": None} if ignored else {})
-    if are_equal(*ours["ends"], *run_alone(plain)):
-        if ignored:
-            return "named", ignored[0]
-        if not are_equal(*theirs["ends"]):
-            return "repaired", "torchft diverges" if all(theirs["ends"]) else theirs["said"].strip()[-150:]
+    plain = program | {"pause": None, "spares": None}
+    if not are_equal(*theirs["ends"]) and are_equal(*ours["ends"], *run_alone(plain)):
+        return "repaired", "torchft diverges" if all(theirs["ends"]) else theirs["said"].strip()[-150:]
     if program["state"] == "weights_only" and all(ours["ends"]) and not are_equal(*theirs["ends"]):
         return "diverges", ""
     return "silent", ours["said"].strip()[-300:]
