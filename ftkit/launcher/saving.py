@@ -28,6 +28,11 @@ class Saving:
                 self._error = ""
                 self._failed_step = None
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether the latest attempt to save has failed."""
+        return bool(self._error)
+
     def has_failed(self, step: int) -> bool:
         """Return whether saving the checkpoint of `step` has failed.
 

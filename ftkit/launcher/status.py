@@ -283,6 +283,10 @@ class StatusTracker:
         last = max(group.step or 0 for group in self.groups.values())
         return view.stage is ScriptStage.AFTER and view.position[1] == last and self._saving.has_failed(last)
 
+    def can_save(self, name: str) -> bool:
+        """Return whether a group has a checkpoint directory, and the latest save has not failed."""
+        return bool(self.view(name).directory) and not self._saving.is_failing
+
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
         last = max(self.groups.values(), key=lambda group: group.step or 0)

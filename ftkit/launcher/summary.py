@@ -91,10 +91,9 @@ class LaunchSummary:
         return failed[0] if failed and self._status.are_too_few(self._remaining()) else None
 
     def would_lose_state(self) -> bool:
-        """Return whether a remaining group has trained, and has no directory for a checkpoint."""
-        return any(
-            view.position[1] and not view.directory for view in map(self._status.view, self._remaining())
-        )
+        """Return whether a remaining group has trained, and cannot save a checkpoint."""
+        status = self._status
+        return any(status.view(name).position[1] and not status.can_save(name) for name in self._remaining())
 
     def _remaining(self) -> list[str]:
         return [name for name in self._status.groups if name not in self.exits]

@@ -47,9 +47,9 @@ from ftkit.telemetry.event_log import Event
 from transport.threads import start_daemon
 
 _KEEPS_STATE = (
-    "the other replicas cannot train without {}, and have no checkpoint_dir for their state. They wait for "
-    "quorum_timeout, so that you can start another replica with `ftkit run`. To give up that state, stop "
-    "this command"
+    "the other replicas cannot train without {}, and have no working checkpoint_dir for their state. They "
+    "wait for quorum_timeout, so that you can start another replica with `ftkit run`. To give up that state, "
+    "stop this command"
 )
 
 

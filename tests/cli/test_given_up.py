@@ -23,6 +23,12 @@ for step in manager.steps(8):
     optimizer.step()
 print("weight", model.module.weight.item())
 """
+FULL_DISK = """
+import ftkit.checkpoint.store
+def full(*_):
+    raise ftkit.errors.StorageError("No space left on device")
+ftkit.checkpoint.store.write_share = full
+"""
 
 
 @pytest.mark.parametrize(
@@ -43,6 +49,14 @@ def test_without_a_directory_the_others_keep_their_state_for_another_replica(sta
     assert other.wait(100) == 0, other.text
     assert "weight -8.0" in other.text
     assert run.wait(100) == 2, run.text
+
+
+def test_after_a_failed_save_the_others_keep_their_state_too(start, tmp_path):
+    saves = "    if step == 2:\n        manager.save_checkpoint()\n    if step == 5"
+    script = write(tmp_path / "train.py", FULL_DISK + SCRIPT.replace("    if step == 5", saves))
+    run = start("launch", "--groups", 2, "--checkpoint-dir", "saved", "--", script)
+    run.says("start another replica with `ftkit run`", 100)
+    assert "so they leave" not in run.text
 
 
 def test_a_job_that_needs_fewer_replicas_trains_to_its_end(start, tmp_path):
