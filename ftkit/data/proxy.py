@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from itertools import islice
 from typing import Any
 
 
@@ -65,6 +66,20 @@ def patched(target: object, **attributes: object) -> Iterator[None]:
         for name in attributes:
             del fields[name]
         fields.update(before)
+
+
+def iterate_within(
+    context: Callable[[], AbstractContextManager[object]], begin: Callable[[], Iterator[Any]]
+) -> Iterator[Any]:
+    """Read each batch of `begin()` in a new context. The script may use its loader between two batches."""
+    batches = None
+    while True:
+        with context():
+            batches = begin() if batches is None else batches
+            found = [*islice(batches, 1)]
+        if not found:
+            return
+        yield found[0]
 
 
 def length_of(items: Any) -> int | None:

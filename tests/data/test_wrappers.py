@@ -136,6 +136,31 @@ def counts(self):
         yield batch * (1 + number // 4)
 
 
+def counts_far(self):
+    for number, batch in enumerate(self.loader):
+        yield batch * (1 + number // 500)
+
+
+def counts_in_a_helper(self):
+    yield from counts_far(self)
+
+
+class CountingIterator:
+    def __init__(self, wrapper):
+        self.batches, self.seen = iter(wrapper.loader), {"rows": 0}
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self.seen["rows"] += 4
+        return next(self.batches) * (1 + self.seen["rows"] // 500)
+
+
+def counts_in_its_iterator(self):
+    return CountingIterator(self)
+
+
 def swaps(self):
     batches = iter(self.loader)
     for first in batches:
@@ -177,6 +202,9 @@ def hides_the_values(self):
     [
         mixes,
         counts,
+        counts_far,
+        counts_in_a_helper,
+        counts_in_its_iterator,
         swaps,
         draws_late,
         reads_all,

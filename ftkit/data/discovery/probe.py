@@ -8,7 +8,7 @@ import logging
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -38,16 +38,21 @@ _ROWS = 32
 _DEPTH = 5
 
 
-def _set_up(loader: Any, *, is_seeded: bool) -> None:
+@contextmanager
+def _on_trial(loader: Any, *, is_seeded: bool) -> Iterator[None]:
     """Let a reading start its own workers. With `is_seeded`, give the seeds the same value on all ranks."""
-    for part in (*parts_of(loader, in_workers=True), *sharding.samplers_of(loader)):
-        attributes = getattr(part, "__dict__", {})
-        if isinstance(part, DataLoader):
-            attributes.update({KEPT_ITERATOR: None, "persistent_workers": False})
-        if is_seeded:
+    with undone(loader) as generators:
+        for part in (*parts_of(loader, in_workers=True), *sharding.samplers_of(loader)):
+            attributes = getattr(part, "__dict__", {})
+            if isinstance(part, DataLoader):
+                attributes.update({KEPT_ITERATOR: None, "persistent_workers": False})
             for name in ("seed", "initial_seed"):
-                if isinstance(attributes.get(name), int):
+                if is_seeded and isinstance(attributes.get(name), int):
                     attributes[name] = 0
+        if is_seeded:
+            for generator in generators:
+                generator.seed(0)
+        yield
 
 
 def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
@@ -59,10 +64,7 @@ def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
 
 def first_batches(loader: Any) -> list[Any]:
     """Load an indexed loader's first batches, and then the first again. Each gets the same global seeds."""
-    with undone(loader) as generators:
-        _set_up(loader, is_seeded=True)
-        for generator in generators:
-            generator.seed(0)
+    with _on_trial(loader, is_seeded=True):
         chosen = [*map(copy.copy, islice(sharding.samplers_of(loader)[0], BATCHES))]
         chosen = [SeedingIndices("", one) if loader.num_workers else one for one in chosen + chosen[:1]]
         found = []
@@ -76,11 +78,7 @@ def first_batches(loader: Any) -> list[Any]:
 def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:
     """Return a reading of a loader. Without `loads`, a sampler's indices stand for the samples."""
     try:
-        with undone(loader) as generators:
-            _set_up(loader, is_seeded=is_seeded)
-            if is_seeded:
-                for generator in generators:
-                    generator.seed(0)
+        with _on_trial(loader, is_seeded=is_seeded):
             if sharding.has_indices(loader):
                 return _read_indexed(loader, loads=loads)
             return Reading(fields_of(islice(iterate(loader), BATCHES)), length_of(loader))

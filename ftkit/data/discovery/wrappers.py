@@ -5,15 +5,18 @@ Any other wrapper is read as a stream, of which each rank loads all batches.
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import cycle, islice
+from numbers import Real
 from operator import is_
+from types import ModuleType
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftkit.data.copying import deep_copy_of
 from ftkit.data.discovery import probe
@@ -22,13 +25,16 @@ from ftkit.data.discovery.undo import can_repeat, undone
 from ftkit.data.proxy import length_of
 from ftkit.data.sources.indexed import has_order
 from ftkit.data.sources.sharding import sharder_of
-from ftkit.data.sources.wrapped import pass_through
+from ftkit.data.sources.wrapped import feeding
+from ftkit.runtime.state.hidden import attributes_of
 from ftkit.runtime.state.seeds import global_generators, restored
 
 logger = logging.getLogger(__name__)
 
 _BATCHES = 8
 """How many batches the wrapper gets in a row. It must read fewer than these ahead."""
+_DEPTH = 4
+"""How many references may lead from a wrapper or its iterator to a counter."""
 _OWN_EPOCHS = ("set_epoch", "state_dict", "__next__")
 """A wrapper with one of these methods keeps a position or an epoch of its own."""
 
@@ -88,22 +94,45 @@ def outputs_of(wrapper: Any, name: str) -> list[int]:
 def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
     """Compare the outputs for the batches in a row with those for each batch alone."""
     before = dict(vars(wrapper))
-    keys = [*map(str, range(len(batches)))]
+    keys = [str(number % probe.BATCHES) for number in range(len(batches))]
     feed = _Feed(batches)
     together: list[int] = []
-    for output in islice(pass_through(wrapper, name, feed, deque(keys)), len(batches) + 1):
-        if not together and len(feed.threads) == len(batches):
-            return []
-        together.append(hash_of(output))
+    numbers = []
+    with feeding(wrapper, name, feed, deque(keys)):
+        outputs = iter(wrapper)
+        for output in islice(outputs, len(batches) + 1):
+            if not together and len(feed.threads) == len(batches):
+                return []
+            together.append(hash_of(output))
+            if len(together) in (2, 2 + probe.BATCHES):  # These outputs have the same batch and seed.
+                numbers.append(_numbers_in([wrapper, outputs], _DEPTH + 1))
+    # A wrapper that counts its batches may change them only after the trial's last one.
+    if len(together) != len(batches) or numbers[0] != numbers[1]:
+        return []
     has_changed = before.keys() != vars(wrapper).keys() or not all(
         map(is_, before.values(), map(vars(wrapper).get, before))
     )
     is_readable = len({*together}) > 1  # Equal hashes could not show a change of the order.
     if has_changed or not is_readable or {*feed.threads} != {threading.get_ident()}:
         return []
-    alone = [
-        hash_of(output)
-        for batch, key in zip(batches, keys, strict=True)
-        for output in islice(pass_through(wrapper, name, _Feed([batch]), deque([key])), 2)
-    ]
-    return together if together == alone and len(together) == len(batches) else []
+    alone: list[int] = []
+    for batch, key in zip(batches, keys, strict=True):
+        with feeding(wrapper, name, _Feed([batch]), deque([key])):
+            alone += map(hash_of, islice(wrapper, 2))
+    return together if together == alone else []
+
+
+def _numbers_in(value: Any, depth: int) -> list[float]:
+    """Return the numbers in a container, in an object's attributes or in a generator's variables."""
+    if isinstance(value, Real):
+        return [float(value)]
+    if not depth or isinstance(value, (_Feed, Dataset, Sampler, ModuleType)):
+        return []
+    members: Iterable[Any]
+    if inspect.isgenerator(value):
+        members = [*inspect.getgeneratorlocals(value).values(), value.gi_yieldfrom]
+    elif isinstance(value, list | tuple | deque):
+        members = value
+    else:
+        members = (value if isinstance(value, dict) else attributes_of(value)).values()
+    return [number for member in members for number in _numbers_in(member, depth - 1)]

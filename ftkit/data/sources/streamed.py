@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 from ftkit.data.copying import copy_of, may_reuse_buffers
 from ftkit.data.discovery.fingerprints import Fingerprint, record
 from ftkit.data.positions import parts_of
-from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.proxy import inner_loader, iterate_within, patched
 from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode, fill_seeds
 from ftkit.data.sources import sharding
 from ftkit.data.sources.prefetch import WorkerInit
@@ -54,14 +54,7 @@ def renew_iterators(loader: Any) -> None:
 
 def iterate_whole(loader: Any) -> Iterator[Any]:
     """Iterate over the batches of all ranks, as a single process would."""
-    batches = None
-    while True:
-        with sharding.unsharded(loader):  # not across a `yield`, where the script may train on this loader
-            batches = iterate(loader) if batches is None else batches
-            found = [*islice(batches, 1)]
-        if not found:
-            return
-        yield found[0]
+    return iterate_within(lambda: sharding.unsharded(loader), lambda: iterate(loader))
 
 
 class StreamedEpoch:

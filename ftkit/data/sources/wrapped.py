@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from itertools import islice
+from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from ftkit.data.proxy import LoaderProxy, patched
+from ftkit.data.proxy import LoaderProxy, iterate_within, patched
 from ftkit.runtime.state.seeds import global_generators, seed
 
 
@@ -34,17 +35,9 @@ class _Seeding(LoaderProxy):
             yield batch
 
 
-def pass_through(wrapper: Any, name: str, batches: Any, keys: deque[str]) -> Iterator[Any]:
-    """Yield what a wrapper makes of `batches`, which replace its attribute `name`. Each takes one key."""
-    attributes = {name: _Seeding(batches, keys)}
-    outputs = None
-    while True:
-        with patched(wrapper, **attributes):  # The script may use the wrapper between two batches.
-            outputs = iter(wrapper) if outputs is None else outputs
-            found = [*islice(outputs, 1)]
-        if not found:
-            return
-        yield found[0]
+def feeding(wrapper: Any, name: str, batches: Any, keys: deque[str]) -> AbstractContextManager[None]:
+    """Let a wrapper read `batches` in place of its attribute `name`. Each batch takes one key."""
+    return patched(wrapper, **{name: _Seeding(batches, keys)})
 
 
 class WrappedLoader(DataLoader[Any]):
@@ -67,4 +60,5 @@ class WrappedLoader(DataLoader[Any]):
 
     def __iter__(self) -> Any:
         self._keys.clear()
-        return pass_through(self.wrapper, self._name, getattr(self.wrapper, self._name), self._keys)
+        feed = partial(feeding, self.wrapper, self._name, getattr(self.wrapper, self._name), self._keys)
+        return iterate_within(feed, partial(iter, self.wrapper))

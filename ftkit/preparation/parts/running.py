@@ -26,7 +26,7 @@ from ftkit.algorithms.torch_inside import muted, outside_compiler
 from ftkit.data.drawn import Drawn, LoadedPart
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, loader_interface, passes_of, wrapper_interface
+from ftkit.manager import Manager, holds_shards, loader_interface, passes_of, wrapper_interface
 from ftkit.preparation.evaluation.own_loop import evaluate, is_loader
 from ftkit.preparation.parts.origins import Origins
 from ftkit.preparation.parts.traces import Traces
@@ -230,7 +230,7 @@ class Parts:
             if part is not extra[0]:
                 skips = may_skip and self._manager.errored() is not None
                 # The ranks of a sharded model hear of a failure at different times, and need equal passes.
-                if self._manager.settings.group_world_size > runtime.copies:
+                if holds_shards(self._manager):
                     skips = b"1" in runtime.gather_in_group(b"%d" % skips)
                 if skips:
                     break
