@@ -70,10 +70,12 @@ class EndingProcess(Process):
         rank, plan = self.rank, self.rank.plan
         self._end_task()
         quorum = self.group.quorum
-        self._writer = quorum.entry(rank.repeater) or quorum.members[0]
+        self._writer = quorum.entry(rank.repeater) if rank.repeater else quorum.members[0]
         is_chosen = rank.repeats_end if rank.repeater else plan.replica_rank == 0
         if is_chosen:
             self._begin_save()
+        elif self._writer is None:  # The restarted writer has gone, and `Succession` then names no other.
+            self._leave(finished=False, owed_by=None)
         else:
             self.soon(self.world.rng.choice((0.0, 0.3, 2.0)), self._begin_stay, max(self._offered, quorum.id))
 

@@ -30,6 +30,10 @@ def test_the_peers_let_a_restarted_writer_save(seeds):
     assert not first_violation(map(draw_delays, seeds), check_repeated)
 
 
+def test_a_peer_that_has_missed_the_last_vote_and_outlives_the_restarted_writer_leaves():
+    assert not first_violation([draw_ending(356)], check_result)
+
+
 def test_some_schedules_serve_a_restart_and_others_fail_the_job():
     results = [run(draw_ending(seed)).checks.job.observer for seed in range(30)]
     assert any(result.num_served and result.saved for result in results)
