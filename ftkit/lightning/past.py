@@ -33,7 +33,7 @@ _NO_RESULTS = (
 
 
 def ended() -> dict[str, str]:
-    """Encode the results of the fits that this process has finished, for the manager's `user_data`.
+    """Encode the results of the fits that this process has finished, for its later managers' `user_data`.
 
     A restarted replica reads these results instead of running those fits again.
     """

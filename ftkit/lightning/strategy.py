@@ -38,6 +38,7 @@ from ftkit.preparation.prepared import is_sharded, place_to_save
 from ftkit.preparation.trainings import settings_of_training
 from ftkit.process.loader_workers import SHUTDOWN_SIGNALS
 from ftkit.runtime.state.objects import check_objects
+from ftkit.runtime.state.trainings import publish_results
 
 
 class ReplicaStrategy(Steps, StrategyCollectives):
@@ -106,6 +107,8 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self.world_size = 2
         tell_rank(self.global_rank)
         load_place(self._trainer, state)
+        if self.manager is not None:
+            publish_results(self.manager.settings, past.ended())
 
     def setup_environment(self) -> None:
         """Check the Trainer's options and create the manager, which the data loaders need."""
@@ -123,13 +126,12 @@ class ReplicaStrategy(Steps, StrategyCollectives):
         self._num_fits += 1
         self._relay = None
         trainer = self._trainer
-        given = settings_of_training(self._options.manager, self._num_fits)
+        settings = settings_of_training(self._options.manager, self._num_fits)
         before = None if self.manager is None else self.manager.state_dict()
         self.joined, self._shared = False, SharedState(self)
         self._unversioned = inside.unversioned(trainer.loggers)
         self._reset_steps()
         found = {number: signal.getsignal(number) for number in SHUTDOWN_SIGNALS}
-        settings = {**given, "user_data": past.ended() | given.get("user_data", {})}
         declared = check_objects(settings.pop("state", None) or {})
         self.manager = manager = Manager(
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
@@ -359,6 +361,7 @@ class ReplicaStrategy(Steps, StrategyCollectives):
             self._reachable.average_metrics({"written": 1.0}, by_all_ranks=True)
             self._update_rank()  # the writer may have died since the last step
         past.fits.append(save_place(self._trainer))
+        publish_results(self._fit_manager.settings, past.ended())
 
     def teardown(self) -> None:
         """Leave the job, and undo the changes to the model and the Trainer."""

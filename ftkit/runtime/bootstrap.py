@@ -235,7 +235,7 @@ class Bootstrap:
             fingerprint=fingerprint(self._layout),
             layout=self._layout,
             sharding=self._state.sharding(settings.group_world_size),
-            user_data=self._user_data,
+            user_data=self.training.earlier_results | self._user_data,
             trains_locally=self._state.beside_training,
             has_copies=self._state.has_copies,
             run=self.training.run(),

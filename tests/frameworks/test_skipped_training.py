@@ -59,15 +59,21 @@ def with_trainer(net, folder, settings):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("train", [with_accelerate, with_lightning, with_trainer])
 def test_a_skipped_training_leaves_the_trained_weights(train, etcd_url, job, tmp_path, monkeypatch, caplog):
-    if train is with_lightning:  # Skipping a fit changes these globals.
-        monkeypatch.setattr("lightning.pytorch.utilities.rank_zero_only.rank", 0)
-        monkeypatch.setattr("ftkit.lightning.past.fits", [])
+    """The later training is a plain loop, whatever has run the first."""
+
+    def begin_process():
+        if train is with_lightning:  # A fit changes these globals.
+            monkeypatch.setattr("lightning.pytorch.utilities.rank_zero_only.rank", 0)
+            monkeypatch.setattr("ftkit.lightning.past.fits", [])
+
+    begin_process()
     common = {"etcd": etcd_url, "job": job, "handle_sigterm": False}
     first = {**common, "checkpoint_dir": tmp_path / "first"}
     trained, skipped = nn.Linear(1, 1), nn.Linear(1, 1)
     train(trained, tmp_path, {**first, "replica_id": "peer"})
     with ftkit.Manager(**common, replica_id="peer") as second:
         second.join()
+        begin_process()
         train(skipped, tmp_path, {**first, "replica_id": "late"})
     assert "the peers have finished this training" in caplog.text
     assert skipped(DATA).equal(trained(DATA))

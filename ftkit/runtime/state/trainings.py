@@ -32,6 +32,8 @@ A third part of the key restricts the count to one trial, or to all trials if it
 _first_configs: dict[tuple[str, str], str] = {}
 _interrupted: dict[tuple[str, str], tuple[str, bool]] = {}
 """The exception that has ended the last manager, and whether its training counts as over."""
+_results: dict[tuple[str, str], dict[str, str]] = {}
+"""What a replica needs in order to skip the trainings that this process has ended."""
 _BEGINS = (
     "the previous training has ended with %s, so this manager begins another. To resume after such an "
     "exception instead, let it end the process, and restart that"
@@ -40,6 +42,11 @@ _CONTINUES = (
     "the previous manager has failed with %s, so this one continues its training. If it is another "
     "experiment, give it its own job and checkpoint_dir"
 )
+
+
+def publish_results(settings: Settings, results: dict[str, str]) -> None:
+    """Add `results` to the `user_data` of this replica's later trainings, whichever framework runs them."""
+    _results[settings.job, settings.replica_id] = results
 
 
 class Training:
@@ -57,6 +64,7 @@ class Training:
         _first_configs[self._key] = self.first_config
         is_only = settings.awaited_replicas == 1
         self._trial_name, self.trial = ("", "") if digest else _optuna_trial(is_only_replica=is_only)
+        self.earlier_results = _results.get(self._key, {})
         self._error, self._is_after_abandoned = _interrupted.get(self._key, ("", False))
 
     @property
