@@ -14,7 +14,7 @@ from ftkit.errors import StateDiffers
 
 is_joiner = Path("killed").exists()
 torch.distributed.init_process_group("gloo")
-manager = ftkit.Manager(min_replicas=1, max_retries=2)
+manager = ftkit.Manager(planned_batch=False, min_replicas=1, max_retries=2)
 model = torch.nn.Linear(4, 4)
 if sys.argv[1] == "sharded":
     fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
