@@ -323,6 +323,7 @@ class EtcdChannel:
         """Record the time at which an etcd server has answered, and reset the count of timeouts."""
         self.heard = time.monotonic()
         self._timeouts = 0
+        self._addresses.refresh()
 
     def failed(self, client: Any, raw: grpc.RpcError, *, urgent: bool = False) -> EtcdError:
         """Handle a failed gRPC call, and return the ftkit exception that the caller should raise.
@@ -379,6 +380,7 @@ class EtcdChannel:
             if self._client is not client:
                 return
             self._client = None
+            self._addresses.note_failure(_split(self.endpoint)[0])
             self._turn = (self._turn + 1) % len(self.settings.endpoints)
             self._timeouts = 0
         logger.info("etcd: reconnecting to %s", self.where)

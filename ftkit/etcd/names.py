@@ -10,12 +10,17 @@ from __future__ import annotations
 import random
 import socket
 import threading
+import time
 from collections.abc import Iterable
 
 from transport.threads import start_daemon
 
 _WAIT_S = 0.2
 """How long DNS may take before a remembered address is used."""
+_REFRESH_S, _SOON_S = 60.0, 1.0
+"""The seconds between two lookups of a name, usually and after its server has failed."""
+_RETURNS_S = 300.0
+"""How long a failed server is expected to return, possibly at another address."""
 
 
 class KnownAddresses:
@@ -25,9 +30,22 @@ class KnownAddresses:
         """Start to resolve the host names in the background. IP addresses are ignored."""
         self._known: dict[str, list[str]] = {}
         self._lookups: dict[str, tuple[threading.Thread, threading.Event]] = {}
+        self._asked_at: dict[str, float] = {}
+        self._returns_until: dict[str, float] = {}
         self._lock = threading.Lock()
         for host in hosts:
             if not (host.startswith("[") or host.replace(".", "").isdecimal()):
+                self._look_up(host)
+
+    def note_failure(self, host: str) -> None:
+        """Look up this name more often for a while, because a restarted container gets a new address."""
+        self._returns_until[host] = time.monotonic() + _RETURNS_S
+
+    def refresh(self) -> None:
+        """Repeat the lookups that are due, in the background. It is too late for that once DNS is down."""
+        now = time.monotonic()
+        for host, asked_at in self._asked_at.items():
+            if now >= asked_at + (_SOON_S if now < self._returns_until.get(host, 0.0) else _REFRESH_S):
                 self._look_up(host)
 
     def instead_of(self, host: str) -> str | None:
@@ -51,6 +69,7 @@ class KnownAddresses:
         with self._lock:
             if host not in self._lookups or not self._lookups[host][0].is_alive():
                 answered = threading.Event()
+                self._asked_at[host] = time.monotonic()
                 self._lookups[host] = start_daemon("etcd lookup", self._resolve, host, answered), answered
             return self._lookups[host]
 

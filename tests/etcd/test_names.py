@@ -16,14 +16,14 @@ from tests.conftest import wait_until
 def dns(monkeypatch):
     """Resolve the names `*.invalid` in Python only, so that gRPC's own resolver never knows them."""
     real, ended = socket.getaddrinfo, threading.Event()
-    state = {"fault": None}
+    state = {"fault": None, "address": "127.0.0.1"}
 
     def resolve(host, *arguments, **options):
         if state["fault"] == "silent":
             ended.wait()
         elif state["fault"] is not None:
             raise socket.gaierror(state["fault"], "failed")
-        return real("127.0.0.1" if host.endswith(".invalid") else host, *arguments, **options)
+        return real(state["address"] if host.endswith(".invalid") else host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     yield state
@@ -58,6 +58,29 @@ def test_the_certificate_at_a_known_address_must_match_the_name(dns, certificate
         assert read(server, "etcd.invalid") is None
         with pytest.raises(EtcdError, match=r"Peer name|Hostname Verification"):
             read(server, "other.invalid")
+
+
+@pytest.mark.parametrize("has_failed", [True, False])
+def test_a_client_learns_the_new_address_of_a_server_that_it_does_not_use(
+    dns, etcd_url, job, has_failed, monkeypatch
+):
+    """A restarted container gets a new address, and DNS may be down when the client next needs it."""
+    monkeypatch.setattr(f"ftkit.etcd.names.{'_SOON_S' if has_failed else '_REFRESH_S'}", 0.0)
+    named = etcd_url.replace("127.0.0.1", "etcd.invalid")
+    with Etcd(EtcdSettings(endpoints=(named, etcd_url) if has_failed else (etcd_url, named))) as etcd:
+        names = etcd.channel._addresses
+        wait_until(lambda: settled(names, "etcd.invalid"))
+        if has_failed:
+            dns["fault"] = socket.EAI_AGAIN
+            etcd.channel.replace(etcd.channel.client()[0])
+        etcd.get(f"/{job}")
+        assert etcd.channel.endpoint == etcd_url
+
+        dns.update(fault=None, address="127.0.0.2")
+        wait_until(lambda: not etcd.get(f"/{job}") and names._known["etcd.invalid"] == ["127.0.0.2"])
+        wait_until(lambda: settled(names, "etcd.invalid"))
+        dns["fault"] = socket.EAI_AGAIN
+        assert names.instead_of("etcd.invalid") == "127.0.0.2"
 
 
 def test_the_address_of_a_deleted_name_is_not_used(dns, monkeypatch):
