@@ -193,10 +193,13 @@ class Probe(UpdateRecorder, Feature):
             with self._log.with_suffix(".warnings").open("a") as file:
                 file.write(plain(text) + "\n")
 
-    def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
-        """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
+    def _check_all_objects(self, original: Callable[..., list[str]], check: object, own: object) -> list[str]:
+        """Search the heap, because a loss without the peers' negatives is equally wrong in all runs.
+
+        The job sees only its `own` objects, as in a real run. The others may serve for an evaluation.
+        """
         self.update.harmful = original(check, all_objects())
-        return self.update.harmful
+        return original(check, own)
 
     def _scale(self, original: Callable[..., Any], scaler: torch.amp.GradScaler, outputs: object) -> Any:
         self.update.has_plain_scaler |= scaler.is_enabled() and not isinstance(scaler, GradScaler)

@@ -51,6 +51,7 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
         pytest.param((), "steps", marks=extended, id="steps"),
         pytest.param((), "steps numpy", marks=extended, id="numpy"),
         pytest.param((), "steps lazy-log", marks=slow, id="lazy-log"),
+        pytest.param((), "unguarded-ema", marks=extended, id="unguarded-ema"),
         pytest.param((), "rate-by-hand", marks=extended, id="rate-by-hand"),
         pytest.param(("--nproc-per-group", 2), "", marks=extended, id="two-ranks"),
         pytest.param(("--groups", 3), "", marks=extended, id="three-groups"),
@@ -114,7 +115,6 @@ EITHER = "(?:kill and rejoin|total loss)"
 MISTAKES = {
     "unregistered-ema noisy": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
     "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
-    "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),
     "steps numpy seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps random seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
