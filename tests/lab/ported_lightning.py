@@ -13,22 +13,27 @@ WARM_UP = 5
 
 
 class Decay:
-    """A plain object, which ftkit does not send to a replica that joins."""
-
     num_calls = 0
+
+
+class Counts:
+    batches = 0
+
+
+decay, counts = Decay(), Counts()
+"""Neither the module nor a callback holds these objects, so ftkit does not send them to a joiner."""
 
 
 class Net(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Dropout(0.1), nn.Linear(16, 1))
-        self.decay = Decay()
 
     def on_train_batch_end(self, *_):
-        self.decay.num_calls += 1
+        decay.num_calls += 1
 
     def training_step(self, batch, _):
-        step = self.decay.num_calls if "plain-object" in sys.argv else self.global_step
+        step = decay.num_calls if "plain-object" in sys.argv else self.global_step
         return nn.functional.mse_loss(self.layers(batch[0]), batch[1]) / (1 + step)
 
     def configure_optimizers(self):
@@ -38,16 +43,13 @@ class Net(lightning.LightningModule):
 class WarmUp(lightning.Callback):
     """Sets the rate in the first steps only, so that a later fault does no harm."""
 
-    def __init__(self):
-        self.counts = {"batches": 0}
-
     def on_train_batch_start(self, trainer, *_):
         if trainer.global_step < WARM_UP:
-            step = self.counts["batches"] if "callback-counter" in sys.argv else trainer.global_step
+            step = counts.batches if "callback-counter" in sys.argv else trainer.global_step
             trainer.optimizers[0].param_groups[0]["lr"] = 0.01 * (step + 1) / WARM_UP
 
     def on_train_batch_end(self, *_):
-        self.counts["batches"] += 1
+        counts.batches += 1
 
 
 torch.manual_seed(0)

@@ -156,9 +156,9 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
 @pytest.mark.parametrize(
     ("mistake", "result"),
     [
-        ("plain-object", "kill and rejoin +FAILED .* lacks Decay.num_calls.*\n.*trainer.global_step"),
-        ("callback-counter", "early fault +FAILED .* lacks .*WarmUp.counts.batches"),
-        ("", "later effects of what a restarted replica lacks: Decay.num_calls, WarmUp.counts.batches\n"),
+        ("plain-object", "kill and rejoin +FAILED .* lacks .*Decay.num_calls.*\n.*trainer.global_step"),
+        ("callback-counter", "early fault +FAILED .* lacks .*Counts.batches"),
+        ("", "later effects of what a restarted replica lacks: Counts.batches, Decay.num_calls\n"),
     ],
     ids=["plain-object", "callback-counter", "right"],
 )
