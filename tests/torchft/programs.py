@@ -49,7 +49,11 @@ NAMED = {
 }
 """The words with which ftkit names the difference that a feature makes."""
 
-REFUSED = {"group": "Group overrides allreduce", "transport": "Transport overrides send_checkpoint"}
+REFUSED = {
+    "group": "Group overrides allreduce",
+    "transport": "Transport overrides send_checkpoint",
+    "manager": "Manager overrides allreduce",
+}
 """The words with which ftkit refuses a subclass, before any replica has trained."""
 
 
