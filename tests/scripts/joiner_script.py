@@ -14,6 +14,7 @@ from ftkit.errors import StateDiffers
 
 is_joiner = Path("killed").exists()
 torch.distributed.init_process_group("gloo")
+own_ranks = torch.distributed.new_group()
 manager = ftkit.Manager(planned_batch=False, min_replicas=1, max_retries=2)
 model = torch.nn.Linear(4, 4)
 if sys.argv[1] == "sharded":
@@ -31,7 +32,7 @@ try:
         model(torch.ones(4)).sum().backward()
         optimizer.step()
         has_left = torch.tensor(int(Path("left").exists()))
-        torch.distributed.all_reduce(has_left)
+        torch.distributed.all_reduce(has_left, group=own_ranks)
         if has_left and optimizer.committed:
             print("has trained on")
             break
