@@ -4,7 +4,9 @@ import copy
 import queue
 import random
 import threading
+from collections import Counter
 from contextlib import suppress
+from itertools import count
 
 import pytest
 import torch
@@ -145,6 +147,31 @@ def counts_in_a_helper(self):
     yield from counts_far(self)
 
 
+def counts_in_an_inner_loop(self):
+    for batch in map(torch.clone, counts_far(self)):
+        yield batch + 1
+
+
+def counts_in_a_tensor(self):
+    seen = torch.tensor(0)
+    for batch in self.loader:
+        seen += 1
+        yield batch * (1 + seen // 500)
+
+
+def counts_with_an_iterator(self):
+    numbers = count()
+    for batch in self.loader:
+        yield batch * (1 + next(numbers) // 500)
+
+
+def counts_deep_inside(self):
+    nested = [[[[[[Counter()]]]]]]
+    for batch in self.loader:
+        nested[0][0][0][0][0][0]["batches"] += 1
+        yield batch * (1 + nested[0][0][0][0][0][0]["batches"] // 500)
+
+
 class CountingIterator:
     def __init__(self, wrapper):
         self.batches, self.seen = iter(wrapper.loader), {"rows": 0}
@@ -204,6 +231,10 @@ def hides_the_values(self):
         counts,
         counts_far,
         counts_in_a_helper,
+        counts_in_an_inner_loop,
+        counts_in_a_tensor,
+        counts_with_an_iterator,
+        counts_deep_inside,
         counts_in_its_iterator,
         swaps,
         draws_late,

@@ -5,17 +5,20 @@ Any other wrapper is read as a stream, of which each rank loads all batches.
 
 from __future__ import annotations
 
+import gc
 import inspect
 import logging
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import cycle, islice
+from collections.abc import Iterator, Sequence
+from itertools import count, cycle, islice
+from math import prod
 from numbers import Real
 from operator import is_
-from types import ModuleType
 from typing import Any
 
+from numpy import ndarray
+from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftkit.data.copying import deep_copy_of
@@ -26,15 +29,13 @@ from ftkit.data.proxy import length_of
 from ftkit.data.sources.indexed import has_order
 from ftkit.data.sources.sharding import sharder_of
 from ftkit.data.sources.wrapped import feeding
-from ftkit.runtime.state.hidden import attributes_of
+from ftkit.data.walk import members, walk
 from ftkit.runtime.state.seeds import global_generators, restored
 
 logger = logging.getLogger(__name__)
 
 _BATCHES = 8
 """How many batches the wrapper gets in a row. It must read fewer than these ahead."""
-_DEPTH = 4
-"""How many references may lead from a wrapper or its iterator to a counter."""
 _OWN_EPOCHS = ("set_epoch", "state_dict", "__next__")
 """A wrapper with one of these methods keeps a position or an epoch of its own."""
 
@@ -105,7 +106,7 @@ def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
                 return []
             together.append(hash_of(output))
             if len(together) in (2, 2 + probe.BATCHES):  # These outputs have the same batch and seed.
-                numbers.append(_numbers_in([wrapper, outputs], _DEPTH + 1))
+                numbers.append(_numbers_in({"wrapper": wrapper, "iterator": outputs}))
     # A wrapper that counts its batches may change them only after the trial's last one.
     if len(together) != len(batches) or numbers[0] != numbers[1]:
         return []
@@ -122,17 +123,24 @@ def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
     return together if together == alone else []
 
 
-def _numbers_in(value: Any, depth: int) -> list[float]:
-    """Return the numbers in a container, in an object's attributes or in a generator's variables."""
-    if isinstance(value, Real):
-        return [float(value)]
-    if not depth or isinstance(value, (_Feed, Dataset, Sampler, ModuleType)):
-        return []
-    members: Iterable[Any]
-    if inspect.isgenerator(value):
-        members = [*inspect.getgeneratorlocals(value).values(), value.gi_yieldfrom]
-    elif isinstance(value, list | tuple | deque):
-        members = value
-    else:
-        members = (value if isinstance(value, dict) else attributes_of(value)).values()
-    return [number for member in members for number in _numbers_in(member, depth - 1)]
+def _numbers_in(roots: dict[str, Any]) -> list[str]:
+    """Return the text of each single number that these objects hold, at any depth."""
+    return [
+        repr(value)
+        for _, holder in walk(roots, _members)
+        for _, value in _members(holder)
+        if isinstance(value, Real | count) or (isinstance(value, Tensor | ndarray) and prod(value.shape) == 1)
+    ]
+
+
+def _members(holder: Any) -> Iterator[tuple[object, Any]]:
+    """Yield what an object holds, including a generator's variables and the iterators that it reads."""
+    if inspect.isgenerator(holder):
+        yield from inspect.getgeneratorlocals(holder).items()
+    if isinstance(holder, Iterator):  # The iterator of a `for` loop or of `map` has no name.
+        held = gc.get_referents(holder, getattr(holder, "gi_frame", None))
+        yield from (("iterator", one) for one in held if isinstance(one, Iterator | tuple))
+    if isinstance(holder, dict | deque):  # `members` does not read a subclass, such as a `Counter`.
+        holder = dict(holder) if isinstance(holder, dict) else list(holder)
+    if not isinstance(holder, Dataset | Sampler):
+        yield from members(holder)
