@@ -152,13 +152,16 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     assert "train on identical batches" in output or mistake != "steps same-seed"
 
 
+COUNTERS = "Counts.batches, Decay.num_calls"
+
+
 @extended
 @pytest.mark.parametrize(
     ("mistake", "result"),
     [
-        ("plain-object", "kill and rejoin +FAILED .* lacks .*Decay.num_calls.*\n.*trainer.global_step"),
-        ("callback-counter", "early fault +FAILED .* lacks .*Counts.batches"),
-        ("", "later effects of what a restarted replica lacks: Counts.batches, Decay.num_calls\n"),
+        ("plain-object", f"kill and rejoin +FAILED .* lacks {COUNTERS}\n.*trainer.global_step"),
+        ("callback-counter", f"early fault +FAILED .* lacks {COUNTERS}\n"),
+        ("", f"later effects of what a restarted replica lacks: {COUNTERS}\n"),
     ],
     ids=["plain-object", "callback-counter", "right"],
 )

@@ -126,7 +126,9 @@ def judge(program, theirs, ours, run_alone):
     """Return the verdict and its evidence. `run_alone` runs a program on one torchft replica."""
     if are_equal(*theirs["ends"], *ours["ends"]) and theirs["called"] == ours["called"]:
         return "same", ""
-    if (words := REFUSED.get(program["subclass"])) and words in ours["said"] and not ours["has_trained"]:
+    is_called = program["subclass"] == "manager" and program["average"] != "ddp"  # ftkit calls that override.
+    words = None if is_called else REFUSED.get(program["subclass"])
+    if words and words in ours["said"] and not ours["has_trained"]:
         return "named", words
     for (name, value), words in NAMED.items():
         if program[name] == value and words in ours["said"]:
