@@ -15,6 +15,7 @@ from ftkit.errors import StateDiffers
 is_joiner = Path("killed").exists()
 torch.distributed.init_process_group("gloo")
 own_ranks = torch.distributed.new_group()
+# With a plan, the healthy replica would wait for the other, because this loop has no batches to take over.
 manager = ftkit.Manager(planned_batch=False, min_replicas=1, max_retries=2)
 model = torch.nn.Linear(4, 4)
 if sys.argv[1] == "sharded":
