@@ -33,6 +33,10 @@ class Saving:
         """Whether the latest attempt to save has failed."""
         return bool(self._error)
 
+    def holds(self, step: int) -> bool:
+        """Return whether the newest checkpoint is that of `step`."""
+        return self._step == step
+
     def has_failed(self, step: int) -> bool:
         """Return whether saving the checkpoint of `step` has failed.
 

@@ -287,6 +287,11 @@ class StatusTracker:
         """Return whether a group has a checkpoint directory, and the latest save has not failed."""
         return bool(self.view(name).directory) and not self._saving.is_failing
 
+    def is_saved(self, name: str) -> bool:
+        """Return whether the job has not trained yet, or a checkpoint holds this group's last step."""
+        step = self.view(name).position[1]
+        return not (step and self._saving.has_trained) or self._saving.holds(step)
+
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
         last = max(self.groups.values(), key=lambda group: group.step or 0)

@@ -90,10 +90,9 @@ class LaunchSummary:
         failed = [name for name, end in self.exits.items() if end.code not in (0, LEFT_EXIT)]
         return failed[0] if failed and self._status.are_too_few(self._remaining()) else None
 
-    def would_lose_state(self) -> bool:
-        """Return whether a remaining group has trained, and cannot save a checkpoint."""
-        status = self._status
-        return any(status.view(name).position[1] and not status.can_save(name) for name in self._remaining())
+    def unsaved(self) -> list[str]:
+        """Return the remaining groups that would lose steps if they left now."""
+        return [name for name in self._remaining() if not self._status.is_saved(name)]
 
     def _remaining(self) -> list[str]:
         return [name for name in self._status.groups if name not in self.exits]

@@ -272,9 +272,11 @@ class Launcher:
         is_whole_job = (self._context.settings.expected_replicas or 0) <= len(self._groups)
         if not is_whole_job or (name := self._summary.missed()) is None:
             return
-        if self._summary.would_lose_state():
+        # Groups that are too few save by themselves. They stay until that has worked.
+        unsaved = self._summary.unsaved()
+        if not all(map(self._status.can_save, unsaved)):
             self._say(*self._status.receive(Remark(_KEEPS_STATE.format(name)), now))
-        else:
+        elif not unsaved:
             self._say(f"the other replicas cannot train without {name}, so they leave")
             self._summary.exits[name] = replace(self._summary.exits[name], ends_host=True)
             self._stop_groups(None)

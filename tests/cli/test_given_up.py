@@ -51,8 +51,9 @@ def test_without_a_directory_the_others_keep_their_state_for_another_replica(sta
     assert run.wait(100) == 2, run.text
 
 
-def test_after_a_failed_save_the_others_keep_their_state_too(start, tmp_path):
-    saves = "    if step == 2:\n        manager.save_checkpoint()\n    if step == 5"
+@pytest.mark.parametrize("earlier", [2, None], ids=["an earlier save has failed", "no save has failed yet"])
+def test_with_a_full_disk_the_others_keep_their_state_too(start, tmp_path, earlier):
+    saves = f"    if step == {earlier}:\n        manager.save_checkpoint()\n    if step == 5"
     script = write(tmp_path / "train.py", FULL_DISK + SCRIPT.replace("    if step == 5", saves))
     run = start("launch", "--groups", 2, "--checkpoint-dir", "saved", "--", script)
     run.says("start another replica with `ftkit run`", 100)
