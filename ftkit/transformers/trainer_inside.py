@@ -56,7 +56,8 @@ def count_tokens(trainer: Any, batch: Any) -> int:
 
 def save_loss(trainer: Any) -> dict[str, float]:
     """Return the sums and the step numbers from which the Trainer computes its logged losses."""
-    return {name: getattr(trainer, name) for name in _LOSS_COUNTERS} | {"running": float(trainer._tr_loss)}
+    counters = {name: getattr(trainer, name, 0) for name in _LOSS_COUNTERS}  # 5.3 has no initial step.
+    return counters | {"running": float(trainer._tr_loss)}
 
 
 def load_loss(trainer: Any, saved: Mapping[str, float]) -> None:

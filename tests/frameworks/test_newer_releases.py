@@ -24,7 +24,7 @@ UNCHECKED = {
         "_comm_ptr _end_coalescing _is_initialized _start_coalescing"
     ),
     "Only `batch_rebalance` needs them, which older releases lack.": "_assign _yield_global_batch",
-    "ftkit only keeps them out of the state, and older releases need not have them.": (
+    "Older releases lack them, and ftkit works without them.": (
         "_current_train_step_time _entropy_window_stats _initial_global_step"
     ),
 }
