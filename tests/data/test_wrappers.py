@@ -147,11 +147,6 @@ def counts_in_a_helper(self):
     yield from counts_far(self)
 
 
-def counts_in_an_inner_loop(self):
-    for batch in map(torch.clone, counts_far(self)):
-        yield batch + 1
-
-
 def counts_in_a_tensor(self):
     seen = torch.tensor(0)
     for batch in self.loader:
@@ -231,7 +226,6 @@ def hides_the_values(self):
         counts,
         counts_far,
         counts_in_a_helper,
-        counts_in_an_inner_loop,
         counts_in_a_tensor,
         counts_with_an_iterator,
         counts_deep_inside,

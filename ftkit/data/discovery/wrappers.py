@@ -5,7 +5,6 @@ Any other wrapper is read as a stream, of which each rank loads all batches.
 
 from __future__ import annotations
 
-import gc
 import inspect
 import logging
 import threading
@@ -134,12 +133,10 @@ def _numbers_in(roots: dict[str, Any]) -> list[str]:
 
 
 def _members(holder: Any) -> Iterator[tuple[object, Any]]:
-    """Yield what an object holds, including a generator's variables and the iterators that it reads."""
+    """Yield what an object holds, including a generator's variables."""
     if inspect.isgenerator(holder):
         yield from inspect.getgeneratorlocals(holder).items()
-    if isinstance(holder, Iterator):  # The iterator of a `for` loop or of `map` has no name.
-        held = gc.get_referents(holder, getattr(holder, "gi_frame", None))
-        yield from (("iterator", one) for one in held if isinstance(one, Iterator | tuple))
+        yield "yield from", holder.gi_yieldfrom
     if isinstance(holder, dict | deque):  # `members` does not read a subclass, such as a `Counter`.
         holder = dict(holder) if isinstance(holder, dict) else list(holder)
     if not isinstance(holder, Dataset | Sampler):
