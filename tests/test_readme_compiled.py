@@ -73,6 +73,7 @@ callbacks = [FtkitCallback(planned_world_size=2)]
 transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks).train()
 """
 EDITS = {
+    "1, 600)": "1, 640)",  # torch would compile again for a shorter last batch.
     "planned_world_size=6": "planned_world_size=2",
     "torch.nn.Linear(1, 2)": "torch.compile(Network().to(DEVICE), backend=BACKEND)",
     "epochs(5)": "epochs(8)",
