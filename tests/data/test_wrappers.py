@@ -148,10 +148,10 @@ def counts_in_a_helper(self):
 
 
 def counts_in_a_tensor(self):
-    seen = torch.tensor(0)
+    progress = torch.tensor(0.5)
     for batch in self.loader:
-        seen += 1
-        yield batch * (1 + seen // 500)
+        progress += 1e-6  # The tensor's text stays the same.
+        yield batch * (1 + (progress > 0.51))
 
 
 def counts_with_an_iterator(self):

@@ -125,7 +125,7 @@ def _compare(wrapper: Any, name: str, batches: Sequence[Any]) -> list[int]:
 def _numbers_in(roots: dict[str, Any]) -> list[str]:
     """Return the text of each single number that these objects hold, at any depth."""
     return [
-        repr(value)
+        repr(value.item() if isinstance(value, Tensor | ndarray) else value)
         for _, holder in walk(roots, _members)
         for _, value in _members(holder)
         if isinstance(value, Real | count) or (isinstance(value, Tensor | ndarray) and prod(value.shape) == 1)
