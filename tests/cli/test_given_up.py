@@ -23,6 +23,18 @@ for step in manager.steps(8):
     optimizer.step()
 print("weight", model.module.weight.item())
 """
+ROUNDS = """
+import torch, ftkit
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with ftkit.Manager(min_replicas=2) as manager, ftkit.DiLoCo(manager, model, optimizer, sync_every=2):
+    for step in range(100):
+        if manager.current_step() == 5 and me.endswith("-1"):
+            os._exit(2)
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        optimizer.step()
+"""
 FULL_DISK = """
 import ftkit.checkpoint.store
 def full(*_):
@@ -32,10 +44,16 @@ ftkit.checkpoint.store.write_share = full
 
 
 @pytest.mark.parametrize(
-    "command", ["launch --groups 3", "run --standalone --replicas-per-node 2"], ids=["launch", "run"]
+    ("command", "script"),
+    [
+        pytest.param("launch --groups 3", SCRIPT, id="launch"),
+        pytest.param("run --standalone --replicas-per-node 2", SCRIPT, id="run"),
+        pytest.param("launch --groups 2 --nproc-per-group 2", SCRIPT, id="two ranks"),
+        pytest.param("launch --groups 2", ROUNDS, id="rounds"),
+    ],
 )
-def test_the_others_save_their_last_step_and_the_command_fails(start, tmp_path, command):
-    run = start(*command.split(), "--checkpoint-dir", "saved", "--", write(tmp_path / "train.py", SCRIPT))
+def test_the_others_save_their_last_step_and_the_command_fails(start, tmp_path, command, script):
+    run = start(*command.split(), "--checkpoint-dir", "saved", "--", write(tmp_path / "train.py", script))
     assert run.wait(100) == 2, run.text
     assert "cannot train without" in run.text
     assert CheckpointStore(str(tmp_path / "saved")).checkpoints()[0].step == 5
