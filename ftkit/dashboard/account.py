@@ -14,6 +14,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property
+from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 
@@ -140,8 +142,10 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
 def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     """Build the account of events that are sorted by time."""
     story = _Story(events)
-    for event in events:
-        story.read(event)
+    for (_, kind), together in groupby(events, attrgetter("time", "kind")):
+        # The first report names a shared fault, and each reader of the log may get them in another order.
+        for event in sorted(together, key=attrgetter("replica")) if kind in _NOT_THE_HOST else together:
+            story.read(event)
     story.add_health_checks()
     story.merge_hung_departures()
     story.merge_total_losses()

@@ -158,6 +158,12 @@ def test_the_ranks_that_are_stopped_after_a_failure_are_no_departure() -> None:
     assert not told(own(11, "exit", "b1", "raised KeyError"), own(11.1, "left", "b1")).departures
 
 
+@pytest.mark.parametrize(("first", "second"), [("a1", "b1"), ("b1", "a1")])
+def test_reports_of_the_same_millisecond_give_one_fault_in_either_order(first, second) -> None:
+    outage = told(own(11, "etcd", first), own(11, "etcd", second))
+    assert [(f.replica, f.others) for f in outage.faults] == [("a", ["b"])]
+
+
 def test_an_etcd_outage_is_one_fault_that_blames_no_host() -> None:
     outage = told(own(11, "etcd", "a1"), own(11.5, "etcd", "b1"), own(30, "etcd", "b1"))
     assert [(f.replica, f.others) for f in outage.faults] == [("a", ["b"]), ("b", [])]
